@@ -64,7 +64,12 @@ class Attempt(Enum):
     LOST = auto()
 
 
-NOT_BEGUN, RUNNING, FINISHED, GIVEN_BACK, FAILED, LOST = Attempt
+NOT_BEGUN = Attempt.NOT_BEGUN
+RUNNING = Attempt.RUNNING
+FINISHED = Attempt.FINISHED
+GIVEN_BACK = Attempt.GIVEN_BACK
+FAILED = Attempt.FAILED
+LOST = Attempt.LOST
 
 
 class Ending(NamedTuple):

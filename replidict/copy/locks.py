@@ -106,7 +106,12 @@ class RequestState(Enum):
     OVER = "not in line, and does not hold"
 
 
-ASKED, WAITING, HELD, REFUSED, OVER = RequestState  # as constants, because looking up a member of an `Enum` is slow
+# The states as constants, because looking up a member of an `Enum` is slow.
+ASKED = RequestState.ASKED
+WAITING = RequestState.WAITING
+HELD = RequestState.HELD
+REFUSED = RequestState.REFUSED
+OVER = RequestState.OVER
 
 
 class _Owner(weakref.ref[object]):

@@ -146,7 +146,7 @@ class Write:
         self.done = done
         self.timeout = timeout
         self.level = operation.level
-        if type(operation) not in _CHECKED:
+        if type(operation) not in _CHECKED:  # its arguments may be invalid, or need a higher feature level
             cmd.check(operation)
             self.level = operation.needed_level()
         self.result: cmd.Result = None
@@ -167,7 +167,7 @@ def result_of(answered: Write) -> cmd.Result:
     """Return the result of a write that is done, or raise its error."""
     if answered.error is not None:
         raise_copy(answered.error)
-    if isinstance(answered.result, str):
+    if isinstance(answered.result, str):  # only a refusal is a `str`
         raise refusal_in(answered.result)
     if answered.before is not None:
         return answered.before.result
@@ -175,7 +175,8 @@ def result_of(answered: Write) -> cmd.Result:
 
 
 def refusal_in(result: str) -> ReplidictError:
-    """Return the error for an operation that the state machine has refused."""
+    """Return the error for an operation that the state machine has refused. `result` has the form "ErrorName:
+    reason"."""
     name, _, why = result.partition(": ")
     kind = received_class(name, why)
     if kind is QuotaFull:
@@ -336,10 +337,11 @@ class Proposals:
             self._queue.appendleft(write)
         else:
             self._queue.append(write)
-        # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
+        # The node may be stopping in another thread. `stop` sets `_failure` before it refuses the queued writes, so
+        # checking after queueing misses no write. If the write was sent meanwhile, `stop` answers it.
         if self._failure is not None and self._abandon(write):
             raise_copy(self._failure)
-        if is_call and not self.called:
+        if is_call and not self.called:  # test before setting, for the same reason as in `flush`
             self.called = True
         if not later:
             self.flush()
@@ -360,7 +362,8 @@ class Proposals:
         return False
 
     def recall(self, write: Write | None) -> bool:
-        """Drop a write if it was never sent, and return True. Otherwise the caller must undo it with another write."""
+        """Try to take a write back. Returns True if it was never sent, and so will never be applied. Returns False if
+        it was sent or is None: the caller must then undo its effect with another write."""
         if write is None or write.sent:
             return False
         return self._abandon(write)
@@ -386,22 +389,25 @@ class Proposals:
         heappush(self._detached, _Detached(deadline, next(self._detached_numbers), write))
 
     def close_session(self, seconds: float, *, always: bool) -> None:
-        """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, do that only if
-        the nodes may still store results with values for this session."""
+        """Close this process's session, so that the nodes can delete its last results, and wait up to `seconds` for
+        that. Without `always`, do that only if a result has contained a value."""
         if not (always or self._had_values):
             return
         deadline = self._consensus.clock() + seconds
-        closed = None
         with suppress(ReplidictError):  # raised if the node has stopped
-            for _ in range(2):  # the write that closes the session may open a second one (rule 11)
-                session = self._session
-                if session is None or session == closed:
-                    return
-                done = Latch()
-                self.submit(Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done.set), is_call=False)
-                if not done.wait(deadline - self._consensus.clock()):
-                    return
-                closed = session
+            first = self._session
+            if first is None or not self._close_and_wait(first, deadline):
+                return
+            # If the first session's era had ended, the write that closed it has opened another one (rule 11).
+            second = self._session
+            if second is not None and second != first:
+                self._close_and_wait(second, deadline)
+
+    def _close_and_wait(self, session: int, deadline: float) -> bool:
+        """Submit a write that closes a session. Returns whether it was answered before the deadline."""
+        done = Latch()
+        self.submit(Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done.set), is_call=False)
+        return done.wait(deadline - self._consensus.clock())
 
     @property
     def busy(self) -> bool:
@@ -436,7 +442,12 @@ class Proposals:
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Send new writes, and resend those that may have been lost."""
+        """Resend the batches that may have been lost, and send the queued writes in new ones. The first write also
+        requests a session.
+
+        If this returns early, for instance because there is no leader, `unsent` stays set, so that the node's next step
+        tries again.
+        """
         self.waiting = False  # reset it first: writes queued from now on set it again
         if self._detached:
             self._expire_detached()
@@ -445,16 +456,16 @@ class Proposals:
             if not self.keeps_large_result:
                 self._unacknowledged = []
                 return
-            self._begin_batch([])  # it only acknowledges that result (rule 8)
+            self._begin_batch([])  # an empty batch acknowledges that result, so that the nodes can delete it
 
         route = self._consensus.forwarding.route()
         if route is None:
             return
-        if self._session is None and not self._in_flight:
+        if self._session is None and not self._in_flight:  # without a session, only its request can be in flight
             self._request_session()
         now = self._consensus.clock()
         if self._in_flight and not self._resend(route, now):
-            return
+            return  # new batches must not overtake one that could not be sent
         while self._session is not None and self._queue:
             if self._in_flight and not self._may_add_batch():
                 break
@@ -470,8 +481,8 @@ class Proposals:
         for batch in self._in_flight.values():
             arrived_by = batch.sent_at + len(batch.command) / SLOWEST_LINE
             if batch.sent_by == route and arrived_by >= overdue_before:
-                continue
-            if batch.sent_by is not None and batch.sent_by != route:
+                continue  # its answer may still come
+            if batch.sent_by is not None and batch.sent_by != route:  # the leader or the connection has changed
                 self._congestion.on_new_route()
             if not self._send(batch, route, now):
                 return False
@@ -479,7 +490,8 @@ class Proposals:
 
     def _request_session(self) -> None:
         """Put the request for a session in flight. `_resend` sends it, like any batch that has not been sent yet."""
-        # The nonce comes last, so that a twin that has the same one also has the same era and time.
+        # This process may be cloned between any two lines, with its virtual machine. The nonce is drawn last, so that a
+        # clone with the same nonce also has the same era and time.
         self._session_era = None if self.era is None else self.era()
         self._requested_at = self._consensus.clock()
         self._nonce = self._consensus.rng.randbytes(NONCE_BYTES)
@@ -487,16 +499,18 @@ class Proposals:
         self._in_flight[SESSION_REQUEST] = _Batch(SESSION_REQUEST, [], command)
 
     def _has_era_ended(self) -> bool:
-        """Whether the session was requested in an earlier era, so that a twin may be using it (rule 11)."""
+        """Whether this process may have been cloned since it requested its session, for instance with its virtual
+        machine. Such a twin may be using the same session (see `remote.eras`)."""
         return self.era is not None and self.era() is not self._session_era
 
     def _leave_session(self, writes: list[Write]) -> list[Write]:
-        """Put these writes back in the queue, because the session's era has ended. If no batch is in flight, also close
-        the session, so that the next step requests a new one (rule 11).
+        """Stop using a session that a twin of this process may share. Returns those of `writes` that may still be sent
+        in it, and puts the others back in the queue. Once nothing is left to send or in flight, close the session, so
+        that the next step requests a new one.
 
-        There is one exception, or a process that is paused all the time would never write. The session's first batch
-        may have the writes that were made before the session was requested, because any twin has the same ones. These
-        writes are returned instead.
+        Only the session's first batch may still be sent, with the writes that were made before the session was
+        requested: any twin has the same ones. Without this exception, a process that is paused all the time would never
+        write.
         """
         older: list[Write] = []
         if self._sequence == 0:  # no batch has used the session
@@ -527,7 +541,11 @@ class Proposals:
         return InFlight(since, largest)
 
     def _may_add_batch(self) -> bool:
-        """Whether another batch should join those in flight (rules 1, 10 and 11)."""
+        """Whether another batch should join those in flight.
+
+        Each batch costs a commit on every node. So unless the last one was full, the next waits until as many writes
+        are queued as are in flight. There are also limits on the batches and the bytes in flight.
+        """
         batches = self._in_flight.values()
         if len(batches) >= WINDOW:
             return False
@@ -536,19 +554,20 @@ class Proposals:
             if len(self._queue) < writes_in_flight:
                 return False
         if self._has_era_ended():
-            return False
+            return False  # the session is replaced once the batches in flight are answered
         bytes_in_flight = sum([batch.size for batch in batches])
         return bytes_in_flight < WINDOW * self._congestion.batch_bytes
 
     # -- writes that are too late -------------------------------------------------------------------------------------
 
     def _note_backlog(self, confirmed: _Batch) -> None:
-        """Measure a batch behind which writes are queued, and refuse the oldest ones if they are too late (rule 10)."""
+        """Tell `Congestion` how long a batch took while other writes were queued. If that shows that this process is
+        behind, refuse the oldest queued writes that can't be confirmed in time."""
         queue = self._queue
         now = self._consensus.clock()
-        with suppress(IndexError):  # raised once the queue is empty
+        with suppress(IndexError):  # raised once the queue is empty, which other threads can cause at any time
             since = queue[0].since
-            if len(queue) > 1:  # a renewal may have overtaken the oldest write
+            if len(queue) > 1:  # the renewal of a lease goes to the front, so the oldest write may be the second
                 since = min(since, queue[1].since)
             timeout = min(queue[0].timeout, queue[-1].timeout)
             self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since, timeout)
@@ -557,7 +576,8 @@ class Proposals:
 
     def _shed_oldest(self, now: float) -> None:
         """Refuse queued writes from the front, up to the first one that has enough time left. Writes without a timeout,
-        such as renewals, are skipped. Raises `IndexError` if this reaches the end of the queue."""
+        such as the renewals of leases, are passed over, and keep their place. Raises `IndexError` if this reaches the
+        end of the queue."""
         kept: list[Write] = []
         try:
             while len(kept) < LOOK_AHEAD:
@@ -575,11 +595,12 @@ class Proposals:
         refused."""
         try:
             newest = self._queue[-1]
-        except IndexError:
+        except IndexError:  # no other write is queued
             newest = write
-        if not self._congestion.drops(write.since, write.timeout, newest.since + newest.timeout, now):
+        is_too_late = self._congestion.drops(write.since, write.timeout, newest.since + newest.timeout, now)
+        if not is_too_late:
             return False
-        if _ends_job(write.operation):  # it is never refused (rule 10)
+        if _ends_job(write.operation):  # never refuse it, because the job would run again and add to the load
             write.timeout = inf
             return False
         why = f"this write was not sent, so it is not applied and never will be, because {self.why_behind()}"
@@ -587,7 +608,7 @@ class Proposals:
         return True
 
     def _expire_detached(self) -> None:
-        """Give up on detached writes whose deadline has passed."""
+        """Give up on the writes that were passed to `detach` or `expire`, if their deadline has passed."""
         now = self._consensus.clock()
         while self._detached:
             first = heappop(self._detached)  # pop instead of peeking: another thread may push an earlier deadline
@@ -596,15 +617,20 @@ class Proposals:
             if first.deadline > now:
                 heappush(self._detached, first)
                 return
-            self._abandon(first.write)  # no need to update `doubt`: `detach` did, or the write is a no-op
+            # Unlike `give_up`, this leaves `doubt` alone: either `detach` has set it, or the write changes nothing.
+            self._abandon(first.write)
 
     # -- making and sending a batch -----------------------------------------------------------------------------------
 
     def _next_batch(self) -> _Batch | None:
-        """Make a batch of queued writes. Returns None if none of them can be sent now."""
+        """Make a batch of queued writes, and put it in flight. Returns None if none of them can be sent now.
+
+        While the disk or the memory is full, writes that store values wait or are refused. If that refuses all the
+        writes that were taken from the queue, this goes on with the next ones.
+        """
         while True:
             writes, size = self._take_queued()
-            # Check after taking the writes, because the process may be saved and restored at any point.
+            # Check after taking the writes, because the process may be cloned at any point before that.
             if self._has_era_ended() and writes:
                 writes = self._leave_session(writes)
             if not writes:
@@ -617,8 +643,7 @@ class Proposals:
             if has_room and not self.out_of_memory:
                 return self._begin_batch(writes)
 
-            # The disk or the memory is full, so writes that store values must wait, or are refused (rule 6).
-            # If only the memory is full, small values are still accepted.
+            # A full disk takes no values at all. If only the memory is full, small values are still accepted.
             largest = self.largest_write if has_room else 0
             needs_room = any(_stores_more(write, largest) for write in writes)
             if needs_room and self._waits_for_room(writes[0]):
@@ -638,8 +663,9 @@ class Proposals:
         forwarding = self._consensus.forwarding
         if forwarding.frees_room:
             return True
-        if forwarding.alone and not self.out_of_memory:  # it measures its own disk, and needs nobody's report
-            return False
+        if forwarding.alone and not self.out_of_memory:
+            return False  # a single node has just measured its own disk, so waiting would change nothing
+        # After a delete, it takes a few heartbeats until the room is reported.
         return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
 
     def _batch_before_first_value(self, writes: list[Write], largest: int) -> _Batch | None:
@@ -655,8 +681,9 @@ class Proposals:
         return self._begin_batch(writes[:first_waiting])
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
-        """Create the next batch. If memory runs out, refuse the writes instead."""
-        self._unacknowledged = []
+        """Make these writes the next batch, and put it in flight without sending it. If memory runs out, refuse them
+        instead, and return None."""
+        self._unacknowledged = []  # this batch acknowledges them
         self._sequence += 1
         batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
         # Add the batch before encoding it, so that the callers get an error if the node stops meanwhile.
@@ -671,8 +698,12 @@ class Proposals:
         return batch
 
     def _take_queued(self) -> tuple[list[Write], int]:
-        """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
-        need a feature level that the cluster won't reach soon (rule 7)."""
+        """Take the writes for one batch from the queue, mark them as sent, and return them with their size in bytes.
+
+        The batch ends when it is full, or before a write that must wait for the cluster's feature level to rise.
+        Abandoned writes are dropped. A write is refused if overload has left it too little time, if the cluster won't
+        reach its feature level soon, or if it is more work than an access token may ask for.
+        """
         writes: list[Write] = []
         size = 0
         work = 0
@@ -690,6 +721,7 @@ class Proposals:
             if write.level > FIRST_LEVEL:
                 write.taken_at = self._consensus.clock()
                 is_too_new = write.level > self._level.current
+                # Judge it only at the head of a batch. Until then, the level has time to rise.
                 if is_too_new and not writes and self._refuse_for_level(write):
                     continue
             if self.has_token or type(write.operation) is cmd.AsToken:  # the node limits the work of a token
@@ -702,6 +734,7 @@ class Proposals:
             if is_too_new:  # it waits for the level to rise
                 self._queue.appendleft(write)
                 break
+            # The batch is full if this write would exceed its size or its work. The first write always fits.
             if writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK):
                 self._queue.appendleft(write)
                 self._was_full = True
@@ -765,12 +798,16 @@ class Proposals:
             operations.append(write.operation)
             size += write.size
             needs_time = needs_time or write.operation.needs_time()
-        kind = cmd.TimedBatch if needs_time else cmd.Batch
+        kind = cmd.TimedBatch if needs_time else cmd.Batch  # for a timed one, the leader first updates the clock
         encode = cmd.encode if size < LARGE else encode_large
         return encode(kind(self._session, batch.sequence, oldest - 1, operations))
 
     def _send(self, batch: _Batch, route: object, now: float) -> bool:
-        """Send a batch, or an empty one if all its callers have given up (rule 5). Returns whether it was sent."""
+        """Send a batch, and return whether it was sent.
+
+        If all its callers have given up, an empty batch with the same sequence number is sent instead. Once that is
+        applied, the original has either been applied before, or never will be.
+        """
         # Looking at the first write alone is quicker, and usually enough.
         if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
             batch.writes = []
@@ -784,7 +821,8 @@ class Proposals:
     # -- answers ------------------------------------------------------------------------------------------------------
 
     def on_outcome(self, outcome: Outcome) -> None:
-        """Handle the outcome of an entry that was applied on this node."""
+        """Handle the outcome of an entry that was applied on this node, if it answers one of this process's batches, or
+        its request for a session."""
         if isinstance(outcome, BatchApplied):
             if outcome.session == self._session:
                 self._on_batch(outcome)
@@ -794,6 +832,8 @@ class Proposals:
             self.waiting = True
 
     def _on_session(self, session: int) -> None:
+        """Begin to use the session that this process has requested. How long that took is the first measure of the
+        round trip."""
         if self._session is None:
             request = self._in_flight.pop(SESSION_REQUEST)
             self._congestion.round_trip = self._consensus.clock() - request.sent_at
@@ -803,36 +843,46 @@ class Proposals:
             self._close_later(session, first=True)
 
     def _on_batch(self, outcome: BatchApplied) -> None:
+        """Give each write of an applied batch its result, and wake its caller."""
         batch = self._in_flight.get(outcome.sequence)
         if batch is None:
             return  # the batch was in the log twice, and was answered the first time
         results = outcome.results
-        if results is Refusal.GAP:  # an earlier batch was lost, so send this one again
+        if isinstance(results, Refusal):
+            self._on_batch_refused(batch, results)
+            return
+        del self._in_flight[outcome.sequence]
+
+        if len(results) < len(batch.writes):  # the node has left out operations
+            self._refuse_values_left_out(batch, results)
+            was_oversized = len(results) < len(batch.writes)  # the only other cause (see `Forwarding.send`)
+            if was_oversized:
+                self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+                return
+
+        if batch.writes:
+            self._statistics.count(len(batch.writes), batch.writes[0].since)
+        self._unacknowledged += results
+        if not self._had_values:
+            self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))
+        # There are more results than writes if `_send` has emptied the batch, but the original was applied.
+        for write, result in zip(batch.writes, results, strict=False):
+            write.result = result
+            write.answered = True
+            write.done()
+        if self._queue:
+            self._note_backlog(batch)
+
+    def _on_batch_refused(self, batch: _Batch, refusal: Refusal) -> None:
+        """Handle a batch for which the state machine has no results: send it again, or fail its writes."""
+        if refusal is Refusal.GAP:  # an earlier batch was lost, so send this one again
             batch.sent_by = None
             self.waiting = True
-        elif results is Refusal.NO_SESSION:
+        elif refusal is Refusal.NO_SESSION:
             self.on_session_ended()
-        elif isinstance(results, Refusal):
-            del self._in_flight[outcome.sequence]
-            self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
         else:
-            del self._in_flight[outcome.sequence]
-            if len(results) < len(batch.writes):  # the node has left out operations
-                self._refuse_values_left_out(batch, results)
-                if len(results) < len(batch.writes):  # it leaves out all those of an oversized batch (see `Forwarding`)
-                    self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
-                    return
-            if batch.writes:
-                self._statistics.count(len(batch.writes), batch.writes[0].since)
-            self._unacknowledged += results
-            if not self._had_values:
-                self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))
-            for write, result in zip(batch.writes, results, strict=False):  # rule 5 may leave results without a write
-                write.result = result
-                write.answered = True
-                write.done()
-            if self._queue:
-                self._note_backlog(batch)
+            del self._in_flight[batch.sequence]
+            self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {refusal.value}"))
 
     def _refuse_values_left_out(self, batch: _Batch, results: list[cmd.Result]) -> None:
         """If a batch has too few results because the disk was full, refuse its writes that store values, and remove
@@ -844,11 +894,12 @@ class Proposals:
             batch.writes = self._without_values(batch.writes, largest=0)
 
     def on_session_ended(self) -> None:
-        """Start a new session after the current one has been closed, for instance as the least recently used.
+        """Forget a session that has been closed, for instance as the least recently used. The next write requests a new
+        one.
 
-        If this node has not installed a snapshot since it first sent a batch, it has seen every log entry since then.
-        So if the batch has no answer, it was not applied and never will be, and its writes are sent again in the new
-        session.
+        A batch in flight was not applied and never will be, or this node would have seen its outcome. So its writes are
+        queued again. But if a snapshot was installed since the batch was made, this node has skipped entries, and the
+        writes fail with `OutcomeUnknown`.
         """
         batches = list(self._in_flight.values())
         self._in_flight.clear()

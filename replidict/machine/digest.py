@@ -38,7 +38,9 @@ SETTLE_ROWS = 5_000
 """If more rows than this are waiting to be hashed, each call to `follow` reduces the backlog by this many."""
 
 _MASK = 2**128 - 1
-_SESSION, _SYSTEM_ROW, _COUNTERS = range(1, 4)
+_SESSION = 1
+_SYSTEM_ROW = 2
+_COUNTERS = 3
 _POSITION = 0x9E3779B97F4A7C15
 _REVISION = 0xC2B2AE3D27D4EB4F
 _CONTENT = 0xD6E8FEB86659FD93

@@ -178,6 +178,7 @@ class RaftNode(DictCopy, EngineListener):
         return self.cluster_clock.now()
 
     def _new_newcomer(self) -> Newcomer | None:
+        """Return the `Newcomer` that founds or joins a cluster, or None if this node is a member already."""
         store = self.store
         if store.member.promises is None:
             return None
@@ -197,7 +198,11 @@ class RaftNode(DictCopy, EngineListener):
         self._last_run.note_limits(self.engine.state.options)
 
     def _enter(self, beginning: InitialState) -> None:
-        """Become a member of the cluster that the newcomer has founded or joined."""
+        """Become a member of the cluster that the newcomer has founded or joined.
+
+        Raises `StorageError` if the cluster spells this node's address differently. The membership is stored by then,
+        so the node uses that spelling when it is opened again.
+        """
         own = self.engine.address
         members = beginning.members
         spelling = named_among([*members.voters, *members.learners], own)
@@ -222,6 +227,7 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def on_changes(self, changes: Changes) -> None:
+        """Pass changes of system rows on to the observers, and react to new deadlines, tokens and feature levels."""
         super().on_changes(changes)
         if changes.retimed:
             self.deadline_history.add(changes.retimed, changes.index)
@@ -246,6 +252,7 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def before_sending(self) -> None:
+        """Let the parts of this node submit their writes and reads, so that the engine's full step sends them."""
         if self.founder_check is not None and not self.founder_check.is_over:
             self.founder_check.step()
         self.feature_level.step()
@@ -315,31 +322,41 @@ class RaftNode(DictCopy, EngineListener):
     # -- opening ------------------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
-        """Apply all log entries that are known to be committed, before the first read.
+        """Prepare a node that was just opened for its first read: apply all log entries that are known to be committed,
+        and end the leases of its last run.
 
-        The previous run may have applied more entries before it was killed, and readers may have seen their effects.
-        So readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
+        The previous run may have applied more entries before it was killed, and readers may have seen their effects. So
+        readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
         that the copy is up to date.
         """
         state = self.engine.state
-        self._may_have_shown = self._last_unapplied_write()
+        self._may_have_shown = self._last_unapplied_write()  # the last entry whose effect readers may have seen
         self.withhold_copy()
         while state.last_applied < state.commit_index:
             self.engine.apply()
         if self.store.skip_revisions(self.machine):
             self.history.reset()  # watchers may have seen later changes, which are lost
-        self._last_run.note_leases(self.leases.ids)
-        self.leases.end_leases_of(self._last_run.dead_leases)
+        self._end_leases_of_last_run()
         self._catch_up_if_only_voter()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
+        self._judge_recovered_copy()
+        self._update_member_file()
+
+    def _end_leases_of_last_run(self) -> None:
+        """Record this run's leases for the next run, and end those that an earlier process has left behind."""
+        self._last_run.note_leases(self.leases.ids)
+        self.leases.end_leases_of(self._last_run.dead_leases)
+
+    def _judge_recovered_copy(self) -> None:
+        """Note whether the copy has the cluster's data and is up to date. If it is ready, let readers in."""
+        state = self.engine.state
         first_index_with_data = max(self.store.member.joined_at, 1)  # `joined_at` is 0 for a founder
         if state.last_applied >= first_index_with_data:
             self.loaded_at = 0
-        if self._is_only_voter():
+        if state.is_only_voter:  # no other node can have committed anything
             self.confirmed_at = state.last_applied
         self._show_if_due()
-        self._update_member_file()
 
     def _last_unapplied_write(self) -> int:
         """Return the index of the last entry that will change the state when it is applied, or 0 if there is none."""
@@ -348,9 +365,6 @@ class RaftNode(DictCopy, EngineListener):
             if cmd.changes_state(entry.command):
                 return entry.index
         return 0
-
-    def _is_only_voter(self) -> bool:
-        return self.engine.state.members.voters == {self.engine.state.address}
 
     def _catch_up_if_only_voter(self) -> None:
         """A node that needs no other vote can commit at once. So before the first call, it applies its whole log, ends
@@ -363,34 +377,41 @@ class RaftNode(DictCopy, EngineListener):
             has_expired = self.machine.coordination.clock.is_due(opened_at)
             return state.last_applied < last_index or has_expired or self.proposals.busy
 
-        while self._is_only_voter() and is_behind():
+        while state.is_only_voter and is_behind():
             self.step()
         is_only_member = state.members.all == {state.address}
         if is_only_member and self.feature_level.waits_for:
             self.step()  # raises the level, unless this node holds it back
         for _ in range(2):  # one step to become the leader, and one to set the limit
-            if self._is_only_voter() and self._limit_keeper.is_outdated:
+            if state.is_only_voter and self._limit_keeper.is_outdated:
                 self.engine.needs_full_step = True
                 self.step()
 
     # -- whether the copy may be read ---------------------------------------------------------------------------------
 
     def _seek_confirmation(self) -> None:
-        """Any linearizable read confirms the copy. So make one as soon as there is a leader."""
+        """Find out whether the copy includes every write from before it was opened. Any linearizable read that succeeds
+        proves that, so make one as soon as there is a leader."""
         state = self.engine.state
-        if self.reads.ready:
+        if self.reads.ready:  # the copy has reached the read index of such a read
             self.confirmed_at = state.last_applied
         elif state.leader is not None and not self._has_asked_leader:
             self._has_asked_leader = True
             self.reads.submit(Read(do_nothing))
 
     def _show_if_due(self) -> None:
-        """Let readers in, if the copy is neither older than what they have seen nor waiting to be confirmed."""
+        """Let readers in, if the copy is at least as new as what they may have seen before, and a leader has confirmed
+        it.
+
+        While only the confirmation is missing, the copy `is_unconfirmed`, and readers wait for a limited time (see
+        `DictCopy.show_when_confirmed`).
+        """
         if self.is_unconfirmed or self._is_as_new():
             self.show_when_confirmed(self.confirmed_at is not None)
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
+        """Return the error for a reader that has waited `seconds` for the copy, with the progress of any repair."""
         if not self.last_repair.is_loading:
             return super().copy_timeout(seconds)
         return ReadTimeout(
@@ -428,8 +449,12 @@ class RaftNode(DictCopy, EngineListener):
         return self.engine.read_index.fresh_as_of > -inf or self.reads.ready
 
     def _has_received_data(self) -> bool:
-        """Whether this copy includes what the cluster had when this node joined, or when it last heard from the leader.
-        A new leader's commit index may be too low, so the copy must also include an entry of its term."""
+        """Whether a new member's copy has the cluster's data.
+
+        It does if it has applied the log up to where the node joined, or up to the index of a linearizable read.
+        Otherwise, it must have reached the leader's commit index. A new leader's commit index may be too low, so that
+        counts only if the copy includes an entry of the leader's term.
+        """
         state = self.engine.state
         has_applied_its_admission = 0 < self.store.member.joined_at <= state.last_applied
         if has_applied_its_admission or self.reads.ready:
@@ -443,7 +468,12 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def step(self) -> None:
-        """Take a full or a short step. This runs for every write, so it tests before it calls."""
+        """Do what has become due: take a full or a short step, show readers what was applied, and then do the work that
+        no caller waits for.
+
+        This runs for every write, and calls are costly. So it is in one piece, and calls each part only if that part
+        has something to do.
+        """
         if self.read_only is not None:
             self._step_read_only()
             return
@@ -458,7 +488,7 @@ class RaftNode(DictCopy, EngineListener):
             or self.leases.changed
             or self.locks.dropped
             or self._has_snapshot
-            # Older nodes must be disconnected before anything is sent.
+            # The feature level has risen, so nodes of older releases must be disconnected before anything is sent.
             or self.feature_level.marked != self.store.file.format.level
             or engine.clock() >= self._full_step_due
         )
@@ -466,7 +496,7 @@ class RaftNode(DictCopy, EngineListener):
         try:
             if is_full:
                 self._take_full_step()
-            else:
+            else:  # a short step
                 if self.machine.coordination.leases.expiring:
                     self._hide_expired()
                 if self.proposals.waiting or self.proposals.unsent:
@@ -476,6 +506,7 @@ class RaftNode(DictCopy, EngineListener):
                     engine.read_index.tick()
                     if self.reads.new:  # no leader could be asked: a full step sets the timer for the next attempt
                         engine.needs_full_step = True
+                # Replicate if messages have come, entries are not on disk yet, or a commit index is yet to be sent.
                 if engine.needs_replication or self.store.pending or engine.replication.commit_due < inf:
                     engine.replicate()
 
@@ -501,15 +532,20 @@ class RaftNode(DictCopy, EngineListener):
 
         # Callers have their answers now, so the rest doesn't delay them.
         if self.store.table.due:
-            self.store.update_table()
-            self._limit_keeper.fit_memory(size_of(self.machine))  # much may be written between two full steps
-            self._timers_due = min(self._timers_due, self.shrinker.next_deadline())  # a merge may have become due
+            self._update_table()
         if is_full:
             self._do_upkeep()
-        elif self.store.table.leftover:
+        elif self.store.table.leftover:  # the shrinker deletes these rows, in a full step
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
 
+    def _update_table(self) -> None:
+        """Write buffered changes to the state table, and react to its growth without waiting for a full step."""
+        self.store.update_table()
+        self._limit_keeper.fit_memory(size_of(self.machine))
+        self._timers_due = min(self._timers_due, self.shrinker.next_deadline())  # the journal may need merging now
+
     def _take_full_step(self) -> None:
+        """Run the calls that other threads have queued, step the engine, and update the statistics."""
         engine = self.engine
         self._answer_calls()
         engine.step()
@@ -524,7 +560,7 @@ class RaftNode(DictCopy, EngineListener):
         already be applied, because one of them may extend a key's ttl.
         """
         state = self.engine.state
-        self.reads.ahead = False
+        self.reads.ahead = False  # whether keys are hidden ahead of the log
         if not self.machine.coordination.leases.expiring or state.last_applied != state.commit_index:
             return
         upcoming = state.log.entries_from(state.last_applied + 1, 0)  # at most one entry
@@ -537,12 +573,9 @@ class RaftNode(DictCopy, EngineListener):
         """After a full step, advance the background work, and work out when the next timer is due."""
         engine = self.engine
         self._has_snapshot = engine.snapshots.under_way
-        applied = engine.state.last_applied
-        self.store.file.note_applied(applied, self.machine.term_ids.at(applied))
-        self._update_member_file()
-        if self.last_repair.is_loading:
-            self.last_repair.follow(self.loaded_at is not None)
-        if self.scrubber.step():
+        self._record_progress()
+        has_ended_pass = self.scrubber.step()
+        if has_ended_pass:
             self._listener.on_scrubbed()
         self.shrinker.step()
         self._refusals.tick(engine.clock())
@@ -550,9 +583,21 @@ class RaftNode(DictCopy, EngineListener):
         if has_more_to_sort:
             engine.needs_full_step = True
         jobs_due = self._listener.after_full_step()
-        self._timers_due = min(
-            jobs_due,
-            engine.timers_due(),
+        self._timers_due = min(jobs_due, self._next_deadline())
+
+    def _record_progress(self) -> None:
+        """Update what a restart or a repair needs to know: how far the log is applied, who the members are, and
+        whether a repaired node has its data back."""
+        applied = self.engine.state.last_applied
+        self.store.file.note_applied(applied, self.machine.term_ids.at(applied))
+        self._update_member_file()
+        if self.last_repair.is_loading:
+            self.last_repair.follow(self.loaded_at is not None)
+
+    def _next_deadline(self) -> float:
+        """Return the time at which the first of this node's own parts needs a full step."""
+        return min(
+            self.engine.timers_due(),
             self.cluster_clock.next_deadline(),
             self.reads.next_deadline(),
             self.feature_level.next_deadline(),
@@ -566,13 +611,14 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def become_read_only(self, why: str) -> None:
-        """Also leave the cluster, as if this node had stopped. It keeps serving clients and attached processes."""
+        """Stop writing, because the node's files were lost: step down, save what can be saved in the database file, and
+        leave the cluster as if this node had stopped. It keeps serving clients and attached processes."""
         if self.read_only is not None:
             return
         engine = self.engine
-        engine.outbox.held.clear()
+        engine.outbox.held.clear()  # these messages wait for a commit to disk, and must never be sent now
         engine.elections.step_down(engine.state.term)
-        engine.read_index.note_time()
+        engine.read_index.note_time()  # ends the lease
         try:
             self.store.rescue(engine.state.commit_index)
         except StorageError as error:
@@ -583,6 +629,7 @@ class RaftNode(DictCopy, EngineListener):
         self._step_read_only()
 
     def _step_read_only(self) -> None:
+        """Take the step of a read-only node: serve clients and attached processes, but take no part in Raft."""
         engine = self.engine
         engine.transport.tick(engine.clock())
         engine.needs_full_step = False
@@ -599,13 +646,16 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def has_new_calls(self) -> bool:
-        """A member also takes part in the writes and reads of the other members."""
+        """Whether any member has made a write or a linearizable read since this method was last called."""
+        # Both numbers only grow: the first with each write, and the second with each read that this node helps with.
         before = self._calls_seen
         self._calls_seen = self.machine.revision + self.engine.read_index.served
         return super().has_new_calls() or self._calls_seen != before
 
     @override
     def idle_until(self) -> float:
+        """Return the time at which the next step is due, or `-inf` if there is work now. This also notes from which
+        time that step must be a full one."""
         engine = self.engine
         if self.read_only is not None:
             if self._calls or engine.needs_full_step or engine.needs_replication:
@@ -622,6 +672,7 @@ class RaftNode(DictCopy, EngineListener):
             or (self.reads.new and self.reads.waiting)
         ):
             return -inf
+        # A short step is enough for the remaining timers.
         due = min(due, engine.replication.commit_due)
         if self.is_unconfirmed:
             due = min(due, self.fallback_due())
@@ -647,7 +698,9 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def stop(self, failure: ReplidictError) -> None:
-        self.step_end.stepping = get_ident()
+        """Fail all waiting calls with `failure`, and release the node's threads, sockets and files. After a
+        `StorageError`, nothing more is written."""
+        self.step_end.stepping = get_ident()  # as in a step, callbacks are deferred until `step_end.end`
         self.fail_calls(failure)
         self._refuse_calls(failure)
         if isinstance(failure, StorageError):
@@ -699,6 +752,7 @@ class RaftNode(DictCopy, EngineListener):
 
     @override
     def slow_link(self) -> str | None:
+        """If this follower's copy is so far behind that its link to the leader must be slow, describe that link."""
         state = self.engine.state
         leader = state.leading_peer
         behind = self.clock() - self.engine.read_index.fresh_as_of
@@ -728,6 +782,7 @@ class RaftNode(DictCopy, EngineListener):
         addresses = engine.state.shown()
 
         def shown(name: str | None) -> str | None:
+            """Return the address of a leader. A stopped node knows of none."""
             return None if stopped or name is None else addresses.get(name, name)
 
         def all_shown(names: Iterable[str]) -> tuple[str, ...]:

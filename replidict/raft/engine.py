@@ -20,7 +20,7 @@ import random
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from replidict.errors import StorageError, removed
 from replidict.machine.state_machine import LoadedState
@@ -178,7 +178,8 @@ class Engine:
     # -- steps ------------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Take a full step (rule 1). Raises `StorageError` when the node must stop."""
+        """Take a full step: let each part of the node handle its timers, and then take a short step. Raises
+        `StorageError` when the node must stop."""
         self.needs_full_step = False
         self.outbox.retry_answers()
         self.transport.tick(self.clock())
@@ -200,7 +201,7 @@ class Engine:
         self.replicate()
         self.reconfiguration.settle()
         self.state.log_throttle.tick(self.clock())
-        if self.store.pending:
+        if self.store.pending:  # there are changes from after this step's commit to disk, so another step must follow
             self.needs_replication = True
 
     def replicate(self) -> None:
@@ -214,14 +215,19 @@ class Engine:
             self._commit_to_disk()
             if state.last_applied < state.commit_index:
                 self.apply()
-            # The leader calls `apply` twice per step, so a follower must do the same, or it might never catch up.
+            # One call of `apply` does a limited amount of work. The leader makes two calls per step, so a follower must
+            # do the same, or it might never catch up.
             if state.last_applied < state.commit_index:
                 self.apply()
-        if state.last_applied < state.commit_index:
+        if state.last_applied < state.commit_index:  # the next step applies the rest
             self.needs_replication = True
 
     def _replicate_as_leader(self, has_news: bool) -> None:
-        """`has_news` says whether anything but new entries, such as an acknowledgement, came since the last step."""
+        """Send new entries to the followers, and write them to disk while the followers do the same. Apply the
+        committed entries, and tell the followers the commit index.
+
+        `has_news` says whether anything but new entries, such as an acknowledgement, came since the last step.
+        """
         state = self.state
         replication = self.replication
         if state.peers:
@@ -241,7 +247,8 @@ class Engine:
         replication.send_commit_index()
 
     def _commit_to_disk(self) -> None:
-        """Write all changes to disk, and send the messages that have waited for that."""
+        """Write all changes to disk, and send the messages that have waited for that. `Handover` is told how long the
+        write took, so that it can notice a slow disk."""
         store = self.store
         began = self.clock()
         if store.commit(self.state.commit_index):
@@ -254,10 +261,11 @@ class Engine:
         return min(self.elections.next_deadline(), self.replication.next_heartbeat())
 
     def apply(self) -> None:
-        """Apply committed entries that are on this node's disk (figure 2, rules for all servers).
+        """Apply committed entries that are on this node's disk (figure 2, rules for all servers). Their outcomes go to
+        the listener, and their changes go to the store.
 
-        One call stops at `APPLY_AT_ONCE` or `APPLY_BYTES`, or when many rows have changed. It also stops at the index
-        for which the leader has requested a digest, and computes that digest.
+        One call applies at most `APPLY_AT_ONCE` entries and `APPLY_BYTES`, and stops early when many rows have changed.
+        If the leader has asked for the digest of the state at some index, the call stops there, and computes it.
         """
         state = self.state
         machine = self.machine
@@ -278,32 +286,37 @@ class Engine:
                 self.listener.on_outcome(outcome)
             if index < last and machine.has_many_changes:
                 break
+
+        # `entry` and `index` now refer to the last entry that was applied.
         changes = machine.take_changes()
         self.store.record(entry.term, changes)
         if index == digest_index:
             self.digest_comparison.make_wanted_digest()
-        self.read_index.note_time()
+        self.read_index.note_time()  # the copy is more recent now
         if changes.system_rows:
             self.listener.on_changes(changes)
         members = state.configurations.applied(index)
-        if members is not None:
+        if members is not None:  # one of the entries was a configuration
             self._on_configuration_applied(members)
 
     def _on_configuration_applied(self, members: MemberSet) -> None:
+        """Store and announce a configuration whose entry was just applied."""
+        # Another node may have reported this configuration, or a later one, before this node applied it.
         if members.index > self.store.member.members.index:
             self.store.member.set_members(members.stored())
         self.needs_full_step = True
         self._settle_membership(members)
 
     def _restart_from_snapshot(self, loaded: LoadedState) -> None:
-        """Restore the state from a snapshot that was just installed (figure 13, rule 8)."""
+        """Take the state and the configuration from a snapshot that the store has just installed (figure 13, rule
+        8)."""
         state = self.state
         store = self.store
         self.machine.restore(loaded)
         index = store.applied.index
         state.last_applied = index
         state.commit_index = max(state.commit_index, index)
-        state.configurations = Configurations(MemberSet.of(store.member.members.index, store.member.members))
+        self._use_stored_configuration()
         self.listener.on_snapshot_installed()
         self._settle_membership(state.members)
 
@@ -330,11 +343,12 @@ class Engine:
         self._handlers[type(message)](peer, message)
 
     def _plan_step_after_reply(self, peer: Peer, reply: msg.AppendReply) -> None:
-        """Request the cheapest step that is enough after a follower's reply. Most replies only acknowledge entries."""
+        """Request the cheapest step that is enough after a follower's reply: a full one, a short one, or none. A reply
+        needs none if it only acknowledges entries that are committed already."""
         state = self.state
         progress = peer.progress
         if not reply.success or reply.term != state.term or reply.digest is not None:
-            self.needs_full_step = True  # it is more than an acknowledgement
+            self.needs_full_step = True  # the reply is more than an acknowledgement
         elif progress.probing or progress.snapshot_sending:
             self.needs_full_step = True  # the follower is catching up
         elif self.read_index.new or self.read_index.unconfirmed:
@@ -342,7 +356,7 @@ class Engine:
         elif self.transfer.target is not None or state.configurations.current.promotable:
             self.needs_full_step = True  # a transfer or a promotion may have waited for this reply
         elif reply.match_index > state.commit_index or reply.attentive:
-            self.needs_replication = True  # there may be a commit index to advance or to send
+            self.needs_replication = True  # the commit index may advance, or a caller on the follower waits for it
         elif progress.next_index <= state.log.last_index:
             self.needs_replication = True  # there are more entries to send
 
@@ -357,7 +371,7 @@ class Engine:
             peer.heard_at = self.clock()
         elif address == state.leader:
             self.follower.on_partial_message(peer)
-            if self.outbox.held:
+            if self.outbox.held:  # the follower has queued an acknowledgement, which the next step sends
                 self.needs_replication = True
 
     # -- connections ------------------------------------------------------------------------------------------------
@@ -387,7 +401,7 @@ class Engine:
         refusal = None
         if peer := self.peers.get(address):
             refusal = self.duplicates.refusal(peer, process)
-        if self.links.changed:
+        if self.links.changed:  # a full step reports a refused process to the other members
             self.needs_full_step = True
         return refusal
 
@@ -396,7 +410,8 @@ class Engine:
         self.duplicates.stop(witness, why)
 
     def identify(self, name: str, process: msg.Process, address: str) -> None:
-        """Record which process is at the other end of the connection that is reported next, and where it listens."""
+        """Record which process of the member `name` is connecting, and at which address it listens. The transport calls
+        this just before `on_connected`."""
         peer = self.peers.get(name)
         if peer is None:
             return
@@ -411,7 +426,8 @@ class Engine:
         self.addresses.on_report(message)
 
     def on_connected(self, node: Node) -> None:
-        """Called when a connection to a peer has opened."""
+        """Called when a connection to a peer has opened. Tell the peer what it may have missed: who leads, and who the
+        members are."""
         peer = self.peers.get(node.id)
         if peer is None:
             return
@@ -449,11 +465,15 @@ class Engine:
 
     def enter(self) -> None:
         """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
-        members = self.store.member.members
-        self.state.configurations = Configurations(MemberSet.of(members.index, members))
+        self._use_stored_configuration()
         self.autopilot.logged = self.state.members
         self.replicated_log.follow_configuration()
         self.needs_full_step = True
+
+    def _use_stored_configuration(self) -> None:
+        """Forget all configurations except the one in the store."""
+        stored = self.store.member.members
+        self.state.configurations = Configurations(MemberSet.of(stored.index, stored))
 
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
@@ -481,6 +501,7 @@ class Engine:
             self.outbox.send(peer, message)
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
+        """Record the settings that a peer reports about itself, and adopt its configuration if that is newer."""
         peer.election_timeout = message.election_timeout
         peer.voter_count = message.voter_count
         peer.voter = message.voter
@@ -488,7 +509,7 @@ class Engine:
         if peer.closing != message.closing:
             self.links.changed = True
         peer.closing = message.closing
-        if message.closing:
+        if message.closing:  # the peer is shutting down, so another node may have to take its place
             self.autopilot.check_soon()
         self.on_members_reported(message)
 
@@ -506,7 +527,11 @@ class Engine:
             self.on_members_reported(message)
 
     def on_members_reported(self, message: msg.MembersAre) -> None:
-        """Adopt a committed configuration that another node reports, if it is newer."""
+        """Adopt and store a committed configuration that another node reports, if it is newer than this node's.
+
+        A leader or candidate that didn't have this configuration in its log steps down, because it has counted its
+        votes among other members.
+        """
         state = self.state
         members = MemberSet.of(message.index, message)
         was_in_log = state.configurations.holds(members)
@@ -514,18 +539,18 @@ class Engine:
         if not is_newer:
             return
         if not was_in_log and state.role is not Role.FOLLOWER:
-            self.elections.step_down(state.term)  # votes counted so far belong to the old configuration
+            self.elections.step_down(state.term)
         self.store.member.set_members(members.stored())
         self._settle_membership(members)
 
     def _settle_membership(self, committed: MemberSet) -> None:
-        """Announce a newly committed configuration to all peers, including those that it removes. Raises `RemovedError`
-        if it removes this node for good."""
+        """Announce a newly committed configuration to all peers, including those that it removes, and then update the
+        connections to match it. Raises `RemovedError` if it removes this node for good."""
         self._announce_members()
         self.replicated_log.follow_configuration()
         self.autopilot.on_committed(committed)
         if committed.stored().excludes(self.store.member.identity):
-            self.outbox.commit_and_send()
+            self.outbox.commit_and_send()  # the removal must be on disk before the node stops
             raise removed(self.address)
 
     def identity_refusal(self, address: str, node_id: str) -> str | None:
@@ -537,7 +562,7 @@ class Engine:
             if refusal := self.store.member.pin(address, node_id):
                 return refusal
         elif known_id != node_id:
-            if self.state.members.autopilot is not None:
+            if self.state.members.autopilot is not None:  # the cluster replaces members by itself, so give no advice
                 return f"another node than that member answers at {self.address_of(address)}"
             return schema.another_node(address, known_id, node_id)
         if peer := self.peers.get(address):
@@ -558,22 +583,29 @@ class Engine:
         """
         members = self.state.members
         has_founding_members = members.index == 0
-        if has_founding_members and members.voters == {self.address} and members.autopilot is None:
-            text = (
-                f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
-                "the disk of that one was lost or replaced, and this node would be a second cluster under the same "
-                "name. It has stopped; what was written to it is in this directory alone. To come back, remove "
-                f"{self.address} from the cluster, by way of {witness}, then start this node with a new directory "
-                "and join="
-            )
-            # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
-            # member connects to it to report the conflict again.
-            about_note = leave_note(self.state.directory, text)
-            raise StorageError(f"{self.store.file.name}: {text}{about_note}")
-        if has_founding_members and self.log.last_index == 0:
+        if not has_founding_members:
+            return
+        is_only_founder = members.voters == {self.address} and members.autopilot is None
+        if is_only_founder:
+            self._stop_as_second_cluster(witness)
+        if self.log.last_index == 0:
             self.refused_by = witness
             self.elections.abstain(until=inf)
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight
+
+    def _stop_as_second_cluster(self, witness: str) -> NoReturn:
+        """Raise `StorageError`, because `witness` belongs to an earlier cluster that was founded at this address."""
+        text = (
+            f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
+            "the disk of that one was lost or replaced, and this node would be a second cluster under the same "
+            "name. It has stopped; what was written to it is in this directory alone. To come back, remove "
+            f"{self.address} from the cluster, by way of {witness}, then start this node with a new directory "
+            "and join="
+        )
+        # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
+        # member connects to it to report the conflict again.
+        about_note = leave_note(self.state.directory, text)
+        raise StorageError(f"{self.store.file.name}: {text}{about_note}")
 
 
 _ALWAYS_ROUTINE = {msg.CommitTo, msg.Propose, msg.LeaderConfirmed, msg.ReadIndexRequest}

@@ -101,8 +101,11 @@ class Outbox:
         return peer.connected and self._network.post(peer.address, message)
 
     def answer(self, peer: Peer, connection: int, message: Message) -> None:
-        """Send an answer on the connection on which the request arrived (rule 2). If the send queue is full, the answer
-        is sent later, because the peer does not repeat its request."""
+        """Send an answer on the connection on which the request arrived, or drop it if that connection has ended.
+        `connection` is what `Peer.connections` was then.
+
+        If the send queue is full, the answer is sent later, because the peer does not repeat its request.
+        """
         if not peer.connected or peer.connections != connection:
             return
         if not self.send(peer, message):
@@ -123,7 +126,8 @@ class Outbox:
         self.held.append((peer, message))
 
     def _merge_with_held(self, peer: Peer, reply: AppendReply) -> AppendReply:
-        """If an acknowledgement to this peer in the same term is held, remove it. Returns one that stands for both."""
+        """If an acknowledgement to this peer in the same term is held, remove it, and return one that stands for both.
+        Otherwise, return `reply` as it is."""
         for position, (receiver, earlier) in enumerate(self.held):
             if receiver is peer and type(earlier) is AppendReply and earlier.success and earlier.term == reply.term:
                 del self.held[position]
@@ -148,10 +152,10 @@ class Outbox:
         for peer, message in held:
             if type(message) is AppendReply and message.term < state.term:
                 # The term has changed since this message was created. A new leader may have truncated the entries that
-                # the message acknowledges.
+                # the message acknowledges, so send a refusal with the new term instead.
                 message = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
             if type(message) is SnapshotReply:
-                self.answer(peer, peer.connections, message)
+                self.answer(peer, peer.connections, message)  # retried if the queue is full: the leader waits for it
             else:
                 self.send(peer, message)  # no retry: if it is lost, a later message replaces it
 
@@ -184,8 +188,8 @@ class Outbox:
             request.answer(message)
 
     def take_lost(self) -> None:
-        """Notify the callers of lost requests. A request is lost if the connection broke, or if it was for the leader
-        and its recipient no longer leads."""
+        """Forget the requests that are lost, and answer their callers with None. A request is lost if the connection
+        broke, or if it was for the leader and its recipient no longer leads."""
         if not self._requests:
             return
         leader = self._state.leading_peer
@@ -225,10 +229,12 @@ class ReplicatedLog:
         self._stamp = stamp
 
     def append(self, command: bytes) -> None:
-        """Append a command as an entry of the current term. Only the leader may call this."""
+        """Stamp a command for the history, and append it as an entry of the current term. Only the leader may call
+        this."""
         state = self._state
         assert state.role is LEADER
-        if command[1:2] == cmd.TIMED:  # the second byte says what kind of command it is
+        # The second byte says what kind of command it is. A timed one needs the cluster's clock to be up to date.
+        if command[1:2] == cmd.TIMED:
             state.listener.before_timed_entry()
         command = self._stamp(command, state.term)
         self.extend([Entry(state.log.last_index + 1, state.term, command)])
@@ -238,7 +244,8 @@ class ReplicatedLog:
         state = self._state
         state.log.append(entries)
         for entry in entries:
-            # This is `cmd.is_configuration`, without the cost of a call for every entry.
+            # The first test is `cmd.is_configuration`, without the cost of a call for every entry. `note` then puts the
+            # configuration in force, and returns whether it was new.
             if entry.command[1:2] in cmd.CONFIGURATIONS and state.configurations.note([entry]):
                 self.follow_configuration()
 
@@ -248,7 +255,8 @@ class ReplicatedLog:
         state = self._state
         check_conflict(state, index)
         state.log.truncate(index)
-        if state.configurations.cut(index):
+        has_removed_configuration = state.configurations.cut(index)
+        if has_removed_configuration:
             self.follow_configuration()
 
     def follow_configuration(self) -> None:
@@ -259,14 +267,21 @@ class ReplicatedLog:
         wanted = configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):
             if address not in wanted or self._has_changed_identity(peer):
-                del state.peers[address]
-                peer.on_disconnected()
-                self._network.dropNode(peer.node)
+                self._drop_peer(peer)
         for address in sorted(wanted - state.peers.keys()):
-            peer = Peer(address)
-            state.peers[address] = peer
-            peer.reset(state.log.last_index + 1, state.clock())
-            self._network.addNode(peer.node)
+            self._add_peer(address)
+
+    def _drop_peer(self, peer: Peer) -> None:
+        del self._state.peers[peer.address]
+        peer.on_disconnected()
+        self._network.dropNode(peer.node)
+
+    def _add_peer(self, address: str) -> None:
+        state = self._state
+        peer = Peer(address)
+        state.peers[address] = peer
+        peer.reset(state.log.last_index + 1, state.clock())
+        self._network.addNode(peer.node)
 
     def _has_changed_identity(self, peer: Peer) -> bool:
         """Whether the configurations have given a peer's name to another node, or another name to its node."""

@@ -38,20 +38,21 @@ class RoundTrip:
         self.is_logged = False  # whether that spell has been logged
 
     def start(self, number: int, now: float) -> None:
-        """Time the first message of a round."""
+        """Begin to time the message that is sent now, which is the peer's first of the round `number`."""
         self.is_wanted = False
         self.round = number
         self._sent_at = now
 
     def stop(self, now: float) -> None:
-        """Record that the peer has answered that round."""
+        """Record that the peer has answered the message that was being timed."""
         self._last = now - self._sent_at
         self.round = inf
         self._sent_at = inf
 
     def seconds(self, now: float) -> float | None:
-        """Return the last round trip, or the present one if it is already longer. None if there was none."""
-        waited = now - self._sent_at
+        """Return how long the last answer took, or how long the next one has been awaited if that is longer. Returns
+        None if no message was timed yet."""
+        waited = now - self._sent_at  # `-inf` if no answer is awaited
         if waited > (self._last or 0.0):
             return waited
         return self._last
@@ -101,7 +102,8 @@ class PeerProgress:
             self.probe(self.next_index)
 
     def acknowledged(self, match_index: int) -> None:
-        """Record that the peer has all entries up to `match_index` on disk."""
+        """Record that the peer has all entries up to `match_index` on disk. The messages that carried them are no
+        longer in flight. An acknowledgement that arrives late moves no index back."""
         if match_index > self.match_index:
             self.match_index = match_index
             if match_index >= self.next_index:

@@ -86,9 +86,10 @@ class ReadIndex:
         self._fresh_time = -inf
 
     def ask(self, answer: Answer) -> None:
-        """Call `answer`, now or later, with the index that a linearizable read must wait for."""
+        """Call `answer`, now or later, with the index that a linearizable read must wait for. It gets None if no leader
+        can determine that index now."""
         if self._state.is_leader:
-            self.new.append(answer)
+            self.new.append(answer)  # the next `tick` begins a round for it
             return
 
         def on_reply(reply: ReadIndexReply | None) -> None:
@@ -98,7 +99,11 @@ class ReadIndex:
             answer(None)
 
     def tick(self) -> None:
-        """Begin one round for all new reads. If this node has lost leadership, pending reads get None."""
+        """Advance the reads on this leader: answer those that a majority has confirmed, begin one round for all new
+        ones, and repeat a round that is overdue. If this node has lost leadership, the reads get None.
+
+        On every node, this also updates the lease and `fresh_as_of`.
+        """
         state = self._state
         if self.unconfirmed and not self._still_leads():
             self._abandon_reads()
@@ -127,21 +132,29 @@ class ReadIndex:
             read.answer(None)
 
     def _current_index(self) -> int | None:
-        """Return the index for a read that begins now, or None if this node can't know it (rule 1)."""
+        """Return the index for a read that begins now. Returns None unless this node leads and has committed an entry
+        of its own term, because only then does it know what is committed.
+
+        If keys have expired, the index includes the entry that removes them, so that the read doesn't see them.
+        """
         state = self._state
         if state.role is not LEADER or not state.committed_in_term:
             return None
         return max(state.commit_index, state.listener.expire_due())
 
     def _begin_round(self, answers: list[Answer]) -> None:
-        """Begin a round for these reads (rule 2). Answer them at once if there is no index, or a lease (rule 5)."""
+        """Give these reads their index once a majority has confirmed that this node still leads.
+
+        They are answered at once in two cases: with None if this node can't know the index, and with the index if its
+        lease guarantees that there is no other leader.
+        """
         state = self._state
         index = self._current_index()
         if index is None or state.clock() < self.lease_until:
             for answer in answers:
                 answer(index)
             return
-        if state.term != self._term:
+        if state.term != self._term:  # this is the first round of the term, and earlier answers don't count
             self._term = state.term
             self._rounds.reset()
         number = self._rounds.begin(state.clock())
@@ -151,7 +164,11 @@ class ReadIndex:
         self._answer_confirmed()
 
     def _send_round(self) -> None:
-        """Send the current round to the members that have not answered it: to all, or only to the quickest (rule 2)."""
+        """Send the current round to members that have not answered it, and set `due` to when it is sent again.
+
+        To save messages, it normally goes only to the voters that were quickest to answer the last round. All members
+        are asked if there was no such round, if the quickest are late, and once per heartbeat interval.
+        """
         state = self._state
         rounds = self._rounds
         now = state.clock()
@@ -169,8 +186,10 @@ class ReadIndex:
             self.due = min(self.due, now + ASK_ALL_AFTER)
 
     def on_confirm_leader(self, peer: Peer, message: ConfirmLeader) -> None:
-        """Follower: answer a leader that asks whether there is a higher term (rule 2)."""
+        """Follower: answer a leader that asks whether there is a higher term. The answer is this node's term. Unless
+        the sender's term is over, this node also takes it for the leader, and postpones its next election."""
         state = self._state
+        # Follow the sender if its term is new, or if this node doesn't know the leader of the current term yet.
         if message.term > state.term or (message.term == state.term and state.leader is None):
             self._elections.step_down(message.term, peer.address)
         if message.term == state.term:
@@ -184,7 +203,7 @@ class ReadIndex:
             self._outbox.send(peer, reply)
 
     def on_leader_confirmed(self, peer: Peer, message: LeaderConfirmed) -> None:
-        """Leader: count a member's answer to a round."""
+        """Leader: count a member's answer to a round, and answer the reads for which it completes a majority."""
         state = self._state
         self._elections.see_term(message.term)
         if message.term != state.term or not self._still_leads():
@@ -197,7 +216,7 @@ class ReadIndex:
         """Pass the read index to each read whose round has been confirmed by a majority."""
         while self.unconfirmed and self.unconfirmed[0].round <= self._rounds.confirmed:
             read = self.unconfirmed.pop(0)
-            if self.unconfirmed:
+            if self.unconfirmed:  # give the quickest voters time to answer the next round
                 self.due = self._state.clock() + ASK_ALL_AFTER
             else:
                 self.due = inf
@@ -214,13 +233,14 @@ class ReadIndex:
 
         def reply(index: int | None) -> None:
             self._outbox.answer(peer, connection, ReadIndexReply(term, message.request_id, index))
-            if index is not None:
+            if index is not None:  # the reader now waits for the peer to commit this index
                 peer.progress.wants_commit = max(peer.progress.wants_commit, index)
 
         if not state.is_leader:
             reply(None)
             return
-        is_confirmed = message.term == term and state.members.is_majority((state.address, peer.address))  # rule 3
+        # A follower that asks in this term confirms the leader. If the two are a majority, no round is needed.
+        is_confirmed = message.term == term and state.members.is_majority((state.address, peer.address))
         if is_confirmed and state.committed_in_term:
             reply(self._current_index())
         else:
@@ -248,14 +268,16 @@ class ReadIndex:
             self._fresh_time = round_began
 
     def note_time(self) -> None:
-        """Update `lease_until` and `fresh_as_of`, which other threads read."""
+        """Update `lease_until` and `fresh_as_of`, which other threads read. `-inf` means that there is no lease, or
+        that it is unknown how recent the copy is."""
         state = self._state
         self.lease_until = -inf
         if state.role is not LEADER:
+            # What the leader has reported holds only once this copy has applied the log that far.
             self.fresh_as_of = self._fresh_time if state.last_applied >= self._fresh_index else -inf
         elif not state.committed_in_term or state.last_applied < state.commit_index:
             self.fresh_as_of = -inf  # this leader's copy may lack committed entries
-        elif state.is_only_voter:
+        elif state.is_only_voter:  # no other node can lead or commit anything
             self.lease_until = inf
             self.fresh_as_of = inf
         else:
@@ -264,11 +286,12 @@ class ReadIndex:
     def _note_confirmation(self) -> None:
         """Leader: derive `fresh_as_of` and the lease from the last round that a majority has answered."""
         state = self._state
+        # Both kinds of rounds count: those of `AppendEntries`, and those that reads have begun in this term.
         confirmed_at = self._replication.rounds.confirmed_at
         if state.term == self._term:
             confirmed_at = max(confirmed_at, self._rounds.confirmed_at)
         self.fresh_as_of = confirmed_at
-        if confirmed_at > self._fresh_time:  # these two remain valid after this node steps down
+        if confirmed_at > self._fresh_time:  # `note_time` needs these two after this node has stepped down
             self._fresh_index = state.commit_index
             self._fresh_time = confirmed_at
         if state.options.lease_reads and self._lease_ended_in != state.term:

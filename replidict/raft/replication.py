@@ -9,7 +9,15 @@ import msgspec
 
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Entry, Propose, ProposeRefused
+from replidict.protocol.peer_messages import (
+    AppendEntries,
+    AppendReply,
+    CommitTo,
+    DigestAt,
+    Entry,
+    Propose,
+    ProposeRefused,
+)
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.divergence import check_conflict
 from replidict.raft.elections import Elections, empty_acknowledgement
@@ -122,10 +130,11 @@ class Replication:
         self._bodies.clear()
 
     def send_commit_index(self) -> None:
-        """Leader: send the new commit index to each follower on which a caller is waiting for it.
+        """Leader: send or schedule a `CommitTo` for each follower that doesn't know the commit index, and set
+        `commit_due` to the time of the first scheduled one.
 
-        Other followers get it with the next entries, or after `COMMIT_DELAY`. A separate message for each write would
-        double their work.
+        A follower on which a caller is waiting gets it at once. The others get it with the next entries, or after
+        `COMMIT_DELAY`, because a separate message for each write would double their work.
         """
         state = self._state
         self.commit_due = inf
@@ -136,11 +145,12 @@ class Replication:
                 index = progress.next_index - 1  # the peer can only commit entries that it was sent
             if index > progress.commit_sent and peer.connected and not progress.probing:
                 self._send_commit_index_if_due(peer, index)
-            else:
+            else:  # the peer knows this index already, or can't use it yet
                 progress.commit_due = inf
 
     def _send_commit_index_if_due(self, peer: Peer, index: int) -> None:
-        """Send a peer a commit index that it doesn't know yet, or schedule that for later."""
+        """Send a peer a commit index that it doesn't know yet, if a caller on the peer is waiting for it, or if it has
+        been delayed for `COMMIT_DELAY`. Otherwise, schedule it."""
         progress = peer.progress
         now = self._state.clock()
         after_delay = now + COMMIT_DELAY
@@ -151,7 +161,7 @@ class Replication:
             # or they would wait again while the followers apply that entry.
             progress.commit_due = after_delay
         if progress.wants_commit > progress.commit_sent or now >= progress.commit_due:
-            progress.commit_due = after_delay
+            progress.commit_due = after_delay  # when to try again if it can't be sent
             if self._outbox.send(peer, CommitTo(self._state.term, index)):
                 progress.commit_sent = index
                 return
@@ -159,15 +169,15 @@ class Replication:
             self.commit_due = progress.commit_due
 
     def _send_entries(self, peer: Peer, now: float) -> None:
-        """Send a peer the entries that it lacks, as far as its window allows (rule 4). If the log no longer has them,
-        offer it a snapshot."""
+        """Send a peer the entries that it lacks, until `WINDOW_BYTES` are in flight to it. If the log no longer has
+        them, offer it a snapshot."""
         last_index = self._state.log.last_index
         progress = peer.progress
         while progress.next_index <= last_index and progress.in_flight_bytes < WINDOW_BYTES:
             if progress.snapshot_sending is not None:
                 return
             if progress.probing and progress.in_flight:
-                return
+                return  # until the logs are known to match, only one message may be in flight
             first = progress.next_index
             body = self._bodies.get(first) or self._read_body(first)
             if body is None:
@@ -179,7 +189,7 @@ class Replication:
             progress.in_flight.append((last, body.size))
             progress.in_flight_bytes += body.size
             progress.next_index = last + 1
-            if first <= progress.highest_sent:
+            if first <= progress.highest_sent:  # count the entries that were sent before, for `Status`
                 self.entries_resent += min(progress.highest_sent, last) - first + 1
             if last > progress.highest_sent:
                 progress.highest_sent = last
@@ -200,21 +210,23 @@ class Replication:
         return body
 
     def _send_heartbeat(self, peer: Peer, now: float) -> None:
+        """Send an `AppendEntries` without entries."""
         progress = peer.progress
         prev_index = progress.next_index - 1
         prev_term = self._state.log.term_at(prev_index)
         if prev_term is None or progress.snapshot_sending is not None:
-            # Every log matches at index 0, so this skips the follower's consistency check.
+            # The peer needs a snapshot, so its consistency check would fail. Skip that: every log matches at index 0.
             prev_index = 0
             prev_term = 0
         self._send(peer, prev_index, prev_term, [], now)
         progress.sent_at = now  # even if nothing was sent, so that a disconnected peer causes no busy loop
 
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
-        """Send one `AppendEntries`. Returns False if it was definitely not sent."""
+        """Send one `AppendEntries`, and record when it was sent and which commit index the peer learns from it. Returns
+        False if it was definitely not sent."""
         state = self._state
         digests = self._digest_comparison
-        if now != self._fields_updated_at:
+        if now != self._fields_updated_at:  # this is the first message of this call of `send`
             self._update_shared_fields(now)
         message = AppendEntries(
             term=state.term,
@@ -241,7 +253,11 @@ class Replication:
         return True
 
     def _update_shared_fields(self, now: float) -> None:
-        """Begin a round if one is due, and compute the fields that are the same for all followers."""
+        """Begin a round if one is due, and compute the fields of `AppendEntries` that are the same for all followers.
+
+        `age` is how long ago the last round began that a majority has answered. From it, a follower works out how
+        recent its copy is (see `ReadIndex.on_leader_message`).
+        """
         state = self._state
         rounds = self.rounds
         if now - rounds.began_at >= state.options.heartbeat / ROUNDS_PER_HEARTBEAT:
@@ -255,23 +271,25 @@ class Replication:
         self._fields_updated_at = now
 
     def on_append_reply(self, peer: Peer, message: AppendReply) -> None:
-        """Leader: handle a follower's reply, which acknowledges entries or reports that earlier ones are missing."""
+        """Leader: handle a follower's reply, which acknowledges entries or reports that earlier ones are missing.
+        Either kind also tells how the follower is doing, and confirms that this node is still its leader."""
         state = self._state
         if message.term != state.term:
             self._elections.see_term(message.term)
-            return  # rule 1
+            return  # a reply counts only in the term in which it was sent
         if state.role is not LEADER:
             return
         peer.heard_at = state.clock()
         peer.stamp = message.stamp
         peer.disk_full = message.disk_full
         peer.fitness = message.fitness
-        if message.round > self.rounds.answered.get(peer, 0):
+        if message.round > self.rounds.answered.get(peer, 0):  # this is the peer's first answer in that round
             self.rounds.answer(peer, message.round)
-            if message.round >= peer.round_trip.round:
+            if message.round >= peer.round_trip.round:  # it answers the message that is being timed
                 peer.round_trip.stop(peer.heard_at)
         if message.digest is not None:
             self._digest_comparison.on_peer_digest(peer, message.digest)
+
         if not message.success:
             self._on_rejected(peer, message)
             return
@@ -280,7 +298,7 @@ class Replication:
         progress = peer.progress
         progress.acknowledged(message.match_index)
         progress.probing = False
-        if message.attentive:
+        if message.attentive:  # a caller on the peer is waiting for these entries to be committed
             progress.wants_commit = max(progress.wants_commit, message.match_index)
         if progress.snapshot_sending is not None:
             self._snapshots.on_append_reply(peer)
@@ -316,7 +334,7 @@ class Replication:
         log = state.log
         if state.commit_index == log.last_index:
             return
-        index = log.durable_index
+        index = log.durable_index  # without peers, this node is the majority
         if state.peers:
             stored = []  # the last index on each voter's disk
             for address in state.configurations.current.voters:
@@ -326,6 +344,7 @@ class Replication:
                     stored.append(state.peers[address].progress.match_index)
             stored.sort(reverse=True)
             index = stored[len(stored) // 2]  # the highest index that a majority has
+        # An entry of an earlier term may still be overwritten, even if a majority has it (5.4.2).
         if index > state.commit_index and log.term_at(index) == state.term:
             state.commit_index = index
 
@@ -373,11 +392,11 @@ class Follower:
         """The `age` in that message."""
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
-        """Append the leader's entries and answer (figure 2, AppendEntries)."""
+        """Append the leader's entries, advance the commit index, and answer once the entries are on disk (figure 2,
+        AppendEntries). The message and the answer also carry each side's reports on time, disk space and digests."""
         state = self._state
         if message.term < state.term:
-            refusal = AppendReply(term=state.term, success=False, match_index=0, round=message.round)
-            self._outbox.send_after_commit(peer, refusal)
+            self._refuse_old_leader(peer, message)
             return
         self._elections.follow(peer, message.term)
 
@@ -388,6 +407,8 @@ class Follower:
         state.listener.on_leader_time(message.clock)
         state.refuses_values = message.disk_full
         state.failure_tolerance = message.failure_tolerance
+
+        # Collect what this node reports in return. A digest that the leader has asked for is sent only once.
         disk_full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
             self._digest_comparison.on_leader_digests(peer.address, message.digest, message.agreed)
@@ -396,16 +417,9 @@ class Follower:
 
         match_index = self._match(message)
         if match_index is None:
-            reply = AppendReply(
-                term=state.term,
-                success=False,
-                match_index=self._hint(message),
-                round=message.round,
-                stamp=state.clock(),
-                digest=digest,
-                disk_full=disk_full,
-            )
+            reply = self._rejection(message, digest, disk_full)
         else:
+            # Remember how far this log is known to match this leader's. `_commit_to` goes no further.
             if state.term > self._verified_term or match_index > self._verified_index:
                 self._verified_term = state.term
                 self._verified_index = match_index
@@ -423,18 +437,38 @@ class Follower:
             )
         self._outbox.send_after_commit(peer, reply)
 
+    def _refuse_old_leader(self, peer: Peer, message: AppendEntries) -> None:
+        """Tell the leader of an earlier term the current one, so that it steps down."""
+        refusal = AppendReply(term=self._state.term, success=False, match_index=0, round=message.round)
+        self._outbox.send_after_commit(peer, refusal)
+
+    def _rejection(self, message: AppendEntries, digest: DigestAt | None, disk_full: bool) -> AppendReply:
+        """Return the reply to entries that don't continue this log. It tells the leader from where to resend."""
+        return AppendReply(
+            term=self._state.term,
+            success=False,
+            match_index=self._hint(message),
+            round=message.round,
+            stamp=self._state.clock(),
+            digest=digest,
+            disk_full=disk_full,
+        )
+
     def on_partial_message(self, peer: Peer) -> None:
-        """Handle the arrival of some bytes of a message from the leader (rule 3)."""
+        """Handle the arrival of some bytes of a long message from the leader, which holds up the heartbeats. This
+        counts as hearing from the leader. Once per heartbeat interval, send an empty acknowledgement, so that the
+        leader hears from this node, too."""
         state = self._state
         self._elections.on_leader_message()
         now = state.clock()
-        if now - self._reassured_at >= state.options.heartbeat and not self._outbox.held:
+        is_due = now - self._reassured_at >= state.options.heartbeat
+        if is_due and not self._outbox.held:  # a reply that is already waiting does just as well
             self._reassured_at = now
             disk_full = not state.store.has_room()
             self._outbox.send_after_commit(peer, empty_acknowledgement(state, now, disk_full))
 
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:
-        """Handle a new commit index from the leader (rule 2)."""
+        """Handle a new commit index, if it comes from the leader of the current term."""
         state = self._state
         if message.term == state.term and peer.address == state.leader and not state.is_leader:
             self._commit_to(message.commit_index)
@@ -448,8 +482,12 @@ class Follower:
                 state.commit_index = verified_commit
 
     def _match(self, message: AppendEntries) -> int | None:
-        """Compare the logs and append new entries (figure 2, AppendEntries, rules 2 to 4). Returns the last index that
-        is known to match, or None if the entry before the new ones differs or is missing."""
+        """Compare the logs, remove conflicting entries, and append the new ones (figure 2, AppendEntries, rules 2 to
+        4).
+
+        Returns the last index that is known to match, or None if the entry before the new ones differs or is missing.
+        Raises `StorageError` if an entry that differs is committed.
+        """
         state = self._state
         log = state.log
         # Entries that were already deleted from this log are committed, so they need no comparison.
@@ -462,8 +500,8 @@ class Follower:
             if entry.index <= log.last_index:
                 if log.term_at(entry.index) == entry.term:
                     continue  # the log has this entry already
-                self._log.truncate(entry.index)  # rule 1
-            self._log.extend(message.entries[position:])
+                self._log.truncate(entry.index)  # this is the first entry that conflicts
+            self._log.extend(message.entries[position:])  # this entry is new, and so are all later ones
             break
         return message.prev_index + len(message.entries)
 
@@ -474,7 +512,8 @@ class Follower:
         log = state.log
         before_mismatch: int = message.prev_index - 1
         index = min(before_mismatch, log.last_index)
-        if message.prev_index <= log.last_index:
+        has_conflicting_entry = message.prev_index <= log.last_index  # otherwise, this log is only too short
+        if has_conflicting_entry:
             conflicting_term = log.term_at(message.prev_index)
             while index > state.commit_index and log.term_at(index) == conflicting_term:
                 index -= 1
@@ -518,7 +557,8 @@ class Forwarding:
     def route(self) -> object:
         """Return a value that identifies the current connection to the leader, or None if there is none.
 
-        If the value has changed, commands that were sent earlier may have been lost.
+        The value is only for comparing. It changes with the term, the leader, each new connection and each refused
+        command: that is, whenever commands that were sent earlier may have been lost.
         """
         state = self._state
         if state.role is LEADER:
@@ -554,7 +594,7 @@ class Forwarding:
         return leader is not None and self._outbox.send(leader, Propose(state.term, command))
 
     def _without_operations(self, command: bytes) -> bytes:
-        """Return the replacement for an oversized command (rule 3)."""
+        """Warn about an oversized command, and return an empty batch to take its place."""
         why = f"refused a write of {len(command)} bytes: it is larger than this node's Options allow"
         self._state.warn("too large", why)
         return cmd.without_operations(command)
@@ -570,6 +610,7 @@ class Forwarding:
             if len(command) > self._max_bytes:
                 command = self._without_operations(command)
             self._propose(command)
+            # The writer is waiting on that peer, so the peer must hear of the commit without delay.
             peer.progress.wants_commit = max(peer.progress.wants_commit, state.log.last_index)
         else:
             self._outbox.send(peer, ProposeRefused(state.term, state.leader))
@@ -581,4 +622,4 @@ class Forwarding:
         if message.term == state.term and peer.address == state.leader:
             # That node has stepped down, and the next leader is not known yet.
             self._elections.step_down(state.term)
-        self._refusals += 1
+        self._refusals += 1  # this changes the `route`, so the command is sent again

@@ -89,11 +89,13 @@ class RaftState:
         self.log_throttle.log(self.with_addresses(about), self.clock(), self.with_addresses(text), level)
 
     def address_of(self, name: str) -> str:
-        """Return the address at which a member was last seen (see `raft.addresses`). Thread-safe."""
+        """Return the address at which a member was last seen. Unless the member has moved, that is the address in its
+        name (see `raft.addresses`). Thread-safe."""
         if name == self.address:
             return self.own_address
         node_id = self.configurations.identity(name) or self.members.identities.get(name, "")
-        return self.store.member.pins.addresses.get(node_id) or without_id(name)
+        last_seen_at = self.store.member.pins.addresses.get(node_id)
+        return last_seen_at or without_id(name)
 
     def node_id_of(self, name: str) -> str | None:
         """Return a member's node id, from the configuration or else from its first connection, or None."""
@@ -119,6 +121,7 @@ class RaftState:
             last_move = order_of_moves.get(node_id, -1)
             return is_this_node, is_connected, is_member, last_move, name
 
+        # Hand out the addresses, beginning with the best claim.
         all_names = {self.address, *peers, *members.all, *members.identities}
         name_at: dict[str, str] = {}
         for name in sorted(all_names, key=claim, reverse=True):
@@ -140,7 +143,8 @@ class RaftState:
         return translated(text, self.shown())
 
     def changes(self) -> tuple[MemberChange, ...]:
-        """Return the most recent automatic changes, with the present addresses of the members. Thread-safe."""
+        """Return the most recent automatic changes of the membership, with each member's name replaced by its present
+        address. Thread-safe."""
         shown = self.shown()
         changes = []
         for change in self.members.changes:
@@ -200,7 +204,7 @@ class RaftState:
         """
         if self.role is not LEADER:
             return not self.refuses_values
-        full = []
+        full = []  # the members whose disks are full
         if not self.store.has_room(size):
             full.append(self.address)
         for peer in self.peers.values():  # a comprehension would cost an extra function call
@@ -291,7 +295,8 @@ class QuorumRounds:
             self.count()
 
     def count(self) -> None:
-        """Update `confirmed` from the answers of the current voters."""
+        """Confirm each open round that a majority of the current voters has answered, beginning with the oldest. This
+        node counts as having answered."""
         state = self._state
         while self._open:
             number, began = self._open[0]

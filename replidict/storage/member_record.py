@@ -41,6 +41,7 @@ class MemberRecord:
         self.pending = False
         """Whether the vote, the configuration or the pins have changed and are not on disk yet."""
 
+        # A node has promises until it joins a cluster, so it must have exactly one of the two.
         has_cluster = bool(self.identity.cluster_id)
         has_promises = self.promises is not None
         if has_cluster == has_promises:
@@ -75,7 +76,8 @@ class MemberRecord:
     # -- the other members ------------------------------------------------------------------------------------------
 
     def set_members(self, members: schema.Members) -> None:
-        """Set the configuration, which must be committed, and forget the pins of removed members."""
+        """Set the configuration, which must be committed. Forget the ids, addresses and acknowledgements that are
+        pinned for the members that it removes."""
         removed = self.members.known_ids() - members.known_ids()
         listed = {*members.voters, *members.learners}
         self.members = members
@@ -101,7 +103,8 @@ class MemberRecord:
         self.pending = True
 
     def pin(self, address: str, node_id: str) -> str | None:
-        """Write the id of the node at an address. Returns an error message if another node was seen there before."""
+        """Tie an address to the first node that is seen there, and write that to disk. Returns None if `node_id` is
+        that node, or else a message that says why it is refused."""
         known = self.pins.node_ids.get(address)
         if known == node_id:
             return None
@@ -116,20 +119,24 @@ class MemberRecord:
 
     @property
     def may_move(self) -> bool:
-        """Whether the other members will recognize this node at another address."""
+        """Whether the other members will recognize this node at another address. For that, the cluster must use
+        `discover=`, know this node's id, and have reached `MOVING_LEVEL`."""
         if self.promises is not None:  # it is not a member yet
             return True
         members = self.members
         # The first node of a restored or recovered cluster has no peers, so it need not have run with `discover`.
         is_alone = len(members.voters) == 1 and not members.learners
-        if not is_alone and members.autopilot is None:
+        uses_discover = members.autopilot is not None
+        if not (is_alone or uses_discover):
             return False
         if self.identity.node_id not in members.known_ids():
             return False
-        if self._file.format.level >= MOVING_LEVEL:
-            return True
-        # The level may only seem too low: a new cluster needs a moment to raise it, and a node that has joined needs a
-        # moment to learn it. Such a node need not wait, unless it has met an older release.
+        return self._file.format.level >= MOVING_LEVEL or self._may_lag_behind_level()
+
+    def _may_lag_behind_level(self) -> bool:
+        """Whether this file's feature level may be low only because the node is new. A new cluster needs a moment to
+        raise its level, and a node that has joined needs a moment to learn it. If the node has met an older release,
+        the level really is low."""
         has_learned_level = 0 < self.joined_at <= self._log.last_index
         return not has_learned_level and not self.pins.met_older
 
@@ -139,7 +146,7 @@ class MemberRecord:
         identity = replace(self.identity, address=address)
         with self._file.writing(), self._file.transaction():
             self._file.put_metadata(identity=identity)
-            if self.promises is None:
+            if self.promises is None:  # it is a member
                 self._file.format.upgrade_to(MOVING_LEVEL)
         self.identity = identity
 
@@ -174,7 +181,8 @@ class MemberRecord:
         return self.is_empty_founder and self.term == 0
 
     def begin_anew(self, address: str, beginning: InitialState) -> None:
-        """Write that this node, which has promised nothing, belongs to another cluster."""
+        """Replace this node's identity and members with those of another cluster, on disk and in memory. Call this only
+        if the node `has_promised_nothing`."""
         db = self._file.db
         with self._file.writing(), self._file.transaction():
             write_initial_metadata(db, address, beginning)

@@ -72,7 +72,7 @@ class NodeFile:
         if self.mark is not None:
             self.mark.close()
         if self.space.nearly_full:
-            self.space.hold_ballast()  # closing has deleted the write-ahead log
+            self.space.hold_ballast()  # closing has deleted the write-ahead log, so keep its space for the next start
 
     def abandon(self) -> None:
         """Close the high-water mark in a forked child, which must not touch SQLite's connection."""
@@ -83,7 +83,8 @@ class NodeFile:
 
     @contextmanager
     def writing(self, verb: str = "write") -> Iterator[None]:
-        """Like `errors`, for a block that writes. If the disk is nearly full, the block gets the ballast's space."""
+        """Mark the file as failed if this block raises, as `errors` does. If the disk is nearly full, the block may use
+        the space that the ballast file reserves (see `disk_space`)."""
         with self.errors(verb), self.space.writing():
             yield
 
@@ -97,8 +98,9 @@ class NodeFile:
         self._tend_wal()
 
     def count_commit(self, size: int, *, is_small: bool) -> None:
-        """Account for about `size` bytes that were committed without `transaction`. After a small commit, the
-        write-ahead log is examined only if that is due, which saves a system call."""
+        """Account for about `size` bytes that were committed without `transaction`, and run a checkpoint if the
+        write-ahead log is full. After a small commit, its size is looked up only if it may be full, which saves a
+        system call."""
         self._finish_commit()
         self.space.unmeasured -= size
         self._wal_due_in -= size
@@ -116,12 +118,15 @@ class NodeFile:
 
     def note_applied(self, index: int, term_id: str | None = None) -> None:
         """Record in the high-water mark how far this node has applied its log. This is read when the node starts after
-        a crash. Raises `StorageError`."""
+        a crash.
+
+        Raises `StorageError`, but not for a full disk: a restarted node can also learn the index from the leader.
+        """
         if self.mark is not None and index > self.mark.applied:
             try:
                 self.mark.note_applied(index, term_id)
             except OSError as error:
-                if error.errno not in NO_ROOM:  # a restarted node can also learn the index from the leader
+                if error.errno not in NO_ROOM:
                     self.fail_to("write its mark", error)
 
     # -- the write-ahead log ----------------------------------------------------------------------------------------
@@ -142,7 +147,7 @@ class NodeFile:
     def renew_wal(self) -> bool:
         """Copy the write-ahead log to the database, and begin a new one. Returns False if a reader or a full disk
         prevented that. Raises `StorageError`."""
-        self._wal_due_in = 0
+        self._wal_due_in = 0  # look at the new log after the next commit
         with self.writing():
             return self.wal is None or self.wal.renew(self.db)
 
@@ -186,7 +191,7 @@ class NodeFile:
         on, the free space is not measured, because the path may lead to another disk. Raises `StorageError`."""
         self.space = DiskSpace(self.db, None)
         open_files = self.open_files
-        self.open_files = None
+        self.open_files = None  # turns off the check that would raise `FilesLostError`
         try:
             yield
             # Empty the log, so that SQLite won't apply it to another database that has taken this one's place.
@@ -231,6 +236,7 @@ class NodeFile:
             raise self.failure from error
 
     def _describe(self, verb: str, error: BaseException) -> StorageError:
+        """Return the error for a failure to `verb`. It says whether the file is damaged, or else what to check."""
         if isinstance(error, schema.Damage):
             return self.broken(str(error))
         if isinstance(error, FAILURES) and is_damage(error):

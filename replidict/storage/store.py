@@ -119,7 +119,12 @@ class Store:
         """Call this each time entries have been applied, with the term of the last one and the changes that they made.
         If one of the entries is a configuration, also call `member.set_members`."""
         self.measure()
+        self._check_for_lost_writes(mark)
 
+    def _check_for_lost_writes(self, mark: HighWaterMark | None) -> None:
+        """Raise `StorageError` if the file lacks a vote or log entries that it once had, according to its own commit
+        index or to the high-water mark, which is kept outside the file. This also raises `committed` to the last entry
+        that the mark knows to be applied."""
         if mark is not None:
             vote = self.member.vote
             if lost := mark.verify(vote.term, vote.voted_for, vote.cuts, self.log.last_index):
@@ -146,7 +151,9 @@ class Store:
             if self.file.failure is None:
                 self.measure()
                 self.flush()
-                self.checkpoint()  # closing would do this, too, but without the ballast, and would ignore errors
+                # SQLite would run a checkpoint on closing, too. But it would ignore errors, and on a full disk it would
+                # lack the space that the ballast file reserves.
+                self.checkpoint()
         except StorageError as error:
             logger.warning("%s", error)
         finally:
@@ -206,16 +213,20 @@ class Store:
         Call this after `load_into`, before the first write. Raises `StorageError`."""
         self._finish_edits()
         if self.needless_damage is not None:
-            with self.file.writing(), self.file.transaction():
-                self.file.db.execute("DELETE FROM log WHERE idx <= ?", (self.log.start.index,))
-                self.large.compact(0, self.log.start.index)
-                self.file.put_metadata(log_start=self.log.start)
-            logger.warning(
-                "%s: %s. The dict is intact and no longer needs the damaged part of the log, so that was deleted. It "
-                "may not be possible to undo earlier changes. Check the disk",
-                self.file.name,
-                self.needless_damage,
-            )
+            self._delete_damaged_entries()
+
+    def _delete_damaged_entries(self) -> None:
+        """Delete the entries that `_load_log` has skipped, and warn about the damage."""
+        with self.file.writing(), self.file.transaction():
+            self.file.db.execute("DELETE FROM log WHERE idx <= ?", (self.log.start.index,))
+            self.large.compact(0, self.log.start.index)
+            self.file.put_metadata(log_start=self.log.start)
+        logger.warning(
+            "%s: %s. The dict is intact and no longer needs the damaged part of the log, so that was deleted. It "
+            "may not be possible to undo earlier changes. Check the disk",
+            self.file.name,
+            self.needless_damage,
+        )
 
     # -- committing -------------------------------------------------------------------------------------------------
 
@@ -237,7 +248,8 @@ class Store:
             return False
         if file.open_files is not None:
             file.open_files.check_quickly()
-        # Entering a `writing` block takes time, and is needed only to get the ballast's space.
+        # On a nearly full disk, a `writing` block frees the space that the ballast file reserves. Otherwise it is
+        # skipped, because entering it takes time.
         if file.space.nearly_full:
             with file.writing():
                 self._commit(commit_index)
@@ -246,27 +258,27 @@ class Store:
         return True
 
     def _commit(self, commit_index: int) -> None:
-        """Write the cut of the log, the new entries and the member record together. Then update the mark."""
+        """In one transaction, delete truncated entries, insert the new ones, and write the member record if it has
+        changed. Then record that they are on disk. Any exception marks the file as failed."""
         file = self.file
         member = self.member
         try:
-            # A single statement is a transaction by itself. That matters because each statement releases the GIL.
+            # A single statement is a transaction by itself. Leaving out BEGIN and COMMIT saves time, because each
+            # statement releases the GIL, and must then wait to get it back.
             is_one_insert = self._is_one_insert()
             if not is_one_insert:
                 file.db.execute("BEGIN IMMEDIATE")
             if self.log.cut_from is not None:
-                file.db.execute("DELETE FROM log WHERE idx >= ?", (self.log.cut_from,))
-                self.large.delete_from(self.log.cut_from)
-                member.count_cut()
+                self._delete_truncated(self.log.cut_from)
             if entries := self.log.appended:
                 rows = [
                     (e.index, e.term, e.command, commit_index, log_crc(e.index, e.term, e.command, commit_index))
                     for e in entries
                 ]
-                if not is_one_insert:
+                if not is_one_insert:  # there may be large values, which go to a table of their own
                     rows = self.large.store_apart(rows)
                 put(file.db, *schema.PUT_LOG, rows)
-                if file.format.level < LEVEL:
+                if file.format.level < LEVEL:  # an entry that raises the feature level also upgrades the file
                     file.format.upgrade_for(entries)
             if member.pending:
                 file.put_metadata(vote=member.vote, members=member.members, pins=member.pins)
@@ -284,6 +296,12 @@ class Store:
         except BaseException as error:
             file.fail_to("write", error)
             raise
+
+    def _delete_truncated(self, first: int) -> None:
+        """Delete the log entries from index `first` on, and their large values, in the caller's transaction."""
+        self.file.db.execute("DELETE FROM log WHERE idx >= ?", (first,))
+        self.large.delete_from(first)
+        self.member.count_cut()
 
     def _is_one_insert(self) -> bool:
         """Whether `commit` needs only one statement, because nothing but a few small log entries is pending."""
@@ -307,16 +325,18 @@ class Store:
         """If enough changes are buffered, write some of them to the state table, and delete log entries that are no
         longer needed. Call this when everything that depends on the last `commit` has been sent. Raises `StorageError`.
         """
-        # The table must not move past a configuration entry until that is stored (see `write_changes`).
+        # Wait while changes are pending. One of them may be a configuration, which must be stored before the table
+        # includes its entry (see `write_changes`).
         if self.table.due and not self.pending:
             self._step_table()
-            while self.table.bytes_behind > self.table.most_bytes:
+            while self.table.bytes_behind > self.table.most_bytes:  # the buffer still takes too much memory
                 keep_alive()
                 self._step_table()
 
     def _step_table(self) -> None:
-        """Write a few buffered changes, and compact the log in the same transaction."""
-        self.file.space.unmeasured -= COMMIT_BYTES
+        """Write a few buffered changes, and compact the log in the same transaction. Then make any edits that didn't
+        fit into that transaction, and run a checkpoint if many pages have changed."""
+        self.file.space.unmeasured -= COMMIT_BYTES  # this commit uses up some of the room that was last measured
         with self.file.writing():
             with self.file.transaction():
                 applied = self.table.write_small_step()
@@ -357,22 +377,29 @@ class Store:
             keep_alive()
 
     def merge_journal(self, most_rows: int) -> bool:
-        """Do one step of merging the journal, which must not be empty. Returns False if the disk has no room for that.
-        Raises `StorageError`."""
-        row_bytes = ROW_PAGES * self.file.page_bytes
-        rows_that_fit = self.measure() / row_bytes
-        if rows_that_fit >= state_table.PIECE_ROWS:
-            rows = int(min(most_rows, rows_that_fit))
-        else:
-            # Ask for room only now that even a small step doesn't fit, because `has_room` may delete the history.
-            rows = min(most_rows, state_table.PIECE_ROWS)
-            if not self.has_room(rows * row_bytes):
-                return False
+        """Move up to `most_rows` rows from the journal, which must not be empty, to the state table. Returns False if
+        the disk has no room for that. Raises `StorageError`."""
+        rows = self._rows_with_room(most_rows)
+        if rows is None:
+            return False
         with self.file.writing(), self.file.transaction():
             self.table.pages_changed += self.journal.merge_step(rows)
         if self.table.pages_changed >= CHECKPOINT_PAGES or self.file.space.nearly_full:
             self.checkpoint()
         return True
+
+    def _rows_with_room(self, most_rows: int) -> int | None:
+        """Return how many rows, up to `most_rows`, the disk has room to rewrite. Returns None if it has no room even
+        for a small step."""
+        row_bytes = ROW_PAGES * self.file.page_bytes
+        rows_that_fit = self.measure() / row_bytes
+        if rows_that_fit >= state_table.PIECE_ROWS:
+            return int(min(most_rows, rows_that_fit))
+        # Ask for room only now that even a small step doesn't fit, because `has_room` may delete the history.
+        rows = min(most_rows, state_table.PIECE_ROWS)
+        if self.has_room(rows * row_bytes):
+            return rows
+        return None
 
     def _finish_edits(self) -> None:
         """Make the edits that the state table has only recorded, in pieces if the disk has no room for all of them.
@@ -387,7 +414,7 @@ class Store:
                 for piece in edits.pieces(state_table.PIECE_ROWS):
                     self._write_after_checkpoint(piece)
             self.table.unfinished = Edits()
-            self.table.record_edits()
+            self.table.record_edits()  # removes the finished edits from the record
 
     def _write_after_checkpoint(self, edits: Edits) -> None:
         """Make the edits in a transaction that can reuse the space of the write-ahead log."""
@@ -396,8 +423,8 @@ class Store:
             edits.write(self.file.db)
 
     def delete_leftover(self, until: Callable[[], bool]) -> None:
-        """Delete up to `DELETE_AT_ONCE` leftover rows, but stop early when `until` returns True. If the disk is nearly
-        full, delete only one piece. Raises `StorageError`."""
+        """Delete some of the rows that a mass deletion has left in the tables: up to `DELETE_AT_ONCE`, or up to
+        `PIECE_ROWS` if the disk is nearly full. Stops early when `until` returns True. Raises `StorageError`."""
         leftover = self.table.leftover
         most_rows = state_table.DELETE_AT_ONCE
         pages = min(len(leftover), most_rows) * ROW_PAGES
@@ -406,21 +433,28 @@ class Store:
                 most_rows = state_table.PIECE_ROWS
                 self.checkpoint()
             with self.file.transaction():
-                deleted = 0
-                # Start with the oldest rows. That frees the file's last pages last, so `shorten` finds them quickly.
-                for piece in leftover.pieces(RANGE_ROWS):
-                    allowed = piece.first(most_rows - deleted)
-                    allowed.write(self.file.db)
-                    deleted += len(allowed)
-                    if deleted >= most_rows or until():
-                        break
-                leftover.drop(deleted)
+                self._delete_oldest(leftover, most_rows, until)
                 if not leftover:
-                    self.table.record_edits()
+                    self.table.record_edits()  # the record of the leftover rows is no longer needed
+
+    def _delete_oldest(self, leftover: Edits, most_rows: int, until: Callable[[], bool]) -> None:
+        """Delete up to `most_rows` leftover rows in the caller's transaction, and remove them from `leftover`.
+
+        Starting with the oldest rows frees the file's last pages last, so that `NodeFile.shorten` finds them quickly.
+        """
+        deleted = 0
+        for piece in leftover.pieces(RANGE_ROWS):
+            allowed = piece.first(most_rows - deleted)
+            allowed.write(self.file.db)
+            deleted += len(allowed)
+            if deleted >= most_rows or until():
+                break
+        leftover.drop(deleted)
 
     def skip_revisions(self, machine: StateMachine) -> bool:
-        """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
-        True. Call this when the node has applied its whole log.
+        """If this node has just founded a recovered cluster, raise the revision far above all known ones, so that the
+        revisions of lost writes are not used again. Returns whether it did. Call this when the node has applied its
+        whole log.
 
         This also deletes the whole log, so that each node that joins gets a snapshot. If a new node applied the log
         entries instead, its revisions would differ from this node's.
@@ -428,7 +462,7 @@ class Store:
         recovered = self.member.recovered
         if recovered is None or recovered.last_index != self.log.last_index:
             return False  # the cluster was not recovered here, or its log has grown since
-        if len(self.log) == 0:  # an earlier call has skipped them
+        if len(self.log) == 0:  # an earlier call has raised the revision, and deleted the log
             return False
         self.flush()
         revision = schema.later_number(machine.revision)
@@ -441,21 +475,21 @@ class Store:
     # -- room on the disk -------------------------------------------------------------------------------------------
 
     def has_room(self, size: int = 0) -> bool:
-        """Whether values of `size` bytes can be stored (rule 3). If there is too little space, this first tries to free
-        some. Raises `StorageError`."""
+        """Whether the disk can take values of `size` bytes, in addition to the entries that are not committed to it
+        yet. If there is too little space, this first tries to free some. Raises `StorageError`."""
         size += self.log.appended_bytes
-        if size <= self.file.space.unmeasured:
+        if size <= self.file.space.unmeasured:  # this much may be written before the disk must be measured again
             return True
         room = self.measure(size)
         may_free_some = self.table.behind or self._has_written_since_tidy()
         if room < size and may_free_some:
-            self.tidy(self.file.space.reserve // 2)
+            self.tidy(retain_bytes=self.file.space.reserve // 2)
             room = self.measure()
         return size <= room
 
     def measure(self, needed: int = 0) -> float:
         """Measure the free space on the disk, and return how many bytes of values can still be stored. If that is not
-        well above `needed`, other files give way first. Raises `StorageError`."""
+        well above `needed`, each `LogKeeper` may first delete files of its own. Raises `StorageError`."""
         is_wal_reusable = self._wal_copied and not self._has_written_since_tidy()
         with self.file.errors("read"):
             return self.file.space.measure(
@@ -467,12 +501,15 @@ class Store:
 
     def tidy(self, retain_bytes: int | None = None) -> None:
         """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
-        Leftover rows stay, because deleting them may take long. Raises `StorageError`."""
+        `retain_bytes` replaces the usual limit on the size of the log.
+
+        Leftover rows stay, because deleting them may take long. Raises `StorageError`.
+        """
         self.commit()
         with self.file.writing():
             self.write_changes()
             with self.file.transaction():
-                while self._compact(retain_bytes):
+                while self._compact(retain_bytes):  # each call deletes only a limited number of entries
                     pass
             self._wal_copied = self.checkpoint()
         self._commits_at_tidy = self.file.commits
@@ -505,12 +542,11 @@ class Store:
         last_in_excess = self.log.start.index + excess
         last_deletable = min(last_in_excess, self.applied.index, self.log.durable_index, *self.wanted_after.values())
 
-        last = last_deletable
         has_room_for_keepers = retain_bytes is None and self.log.bytes <= log.KEEP_BYTES
-        for keeper in self._keepers:
-            kept_after = keeper.kept_after()
-            if has_room_for_keepers and kept_after is not None:
-                last = min(last, kept_after)
+        kept_after = self._kept_after()
+        last = last_deletable
+        if has_room_for_keepers and kept_after is not None:
+            last = min(last, kept_after)
         self.is_held_back = last < last_deletable
         for keeper in self._keepers:
             keeper.on_compact()
@@ -519,6 +555,11 @@ class Store:
             return False
         self._delete_entries(last)
         return True
+
+    def _kept_after(self) -> int | None:
+        """Return the index after which some `LogKeeper` still needs the entries, or None if none needs any."""
+        indices = [keeper.kept_after() for keeper in self._keepers]
+        return min([index for index in indices if index is not None], default=None)
 
     def _delete_entries(self, last: int) -> None:
         """Delete the log entries up to `last` in the caller's transaction."""
@@ -542,12 +583,14 @@ class Store:
             raise file.failure
         file.db.execute("ATTACH ? AS snapshot", (snapshot_uri,))
         with file.writing("install a snapshot"):
-            self.member.count_cut()
+            self.member.count_cut()  # the new log may end before the old one
             with file.transaction():
                 self.applied = self._copy_snapshot()
                 self.table.clear()
                 self.journal.keys = self.applied.rows
             file.db.execute("DETACH snapshot")
+
+            # Bring what is in memory, and the high-water mark, in line with the file.
             self.large.clear()
             self.member.pending = False
             self.log.reset(schema.LogStart(self.applied.index, self.applied.term), [], [])
@@ -555,9 +598,15 @@ class Store:
                 file.mark.note(self.member.vote, self.log.durable_index)
 
     def _copy_snapshot(self) -> schema.Applied:
-        """Empty the log, and copy the tables and the metadata of the attached snapshot. Returns what it includes."""
+        """In the caller's transaction, empty the log, and copy the tables and the metadata of the attached snapshot.
+        Returns the snapshot's `Applied`, which names the last log entry that it includes."""
+        self._copy_snapshot_tables()
+        return self._copy_snapshot_metadata()
+
+    def _copy_snapshot_tables(self) -> None:
+        """Empty the log and the state's tables, and fill the latter from the snapshot. If the snapshot has a newer
+        format, the file is upgraded first."""
         db = self.file.db
-        member = self.member
         snapshot_format = schema.format_of(db, "snapshot")
         self.file.format.upgrade_to(level_of(snapshot_format))
         for table in ("log", *schema.state_tables(self.file.format.number)):
@@ -566,7 +615,11 @@ class Store:
             # For a plain INSERT, SQLite writes a statement journal, so that it can undo just this statement. With OR
             # ROLLBACK, a failure undoes the whole transaction, and no journal is needed.
             db.execute(f"INSERT OR ROLLBACK INTO {table} SELECT * FROM snapshot.{table}")
-        metadata = schema.read_metadata(schema.metadata_rows(db, "snapshot"))
+
+    def _copy_snapshot_metadata(self) -> schema.Applied:
+        """Write the snapshot's position in the log and its configuration, and this node's own vote and pins."""
+        member = self.member
+        metadata = schema.read_metadata(schema.metadata_rows(self.file.db, "snapshot"))
         applied: schema.Applied = metadata["applied"]
         if metadata["members"].index >= member.members.index:  # otherwise, this node knows a later configuration
             member.set_members(metadata["members"])

@@ -92,7 +92,8 @@ class Edits(msgspec.Struct, array_like=True):
         return self != _NO_EDITS  # faster than `len`, and every step of a node asks this
 
     def pieces(self, size: int) -> Iterator[Edits]:
-        """Split the edits into pieces of at most `size`."""
+        """Split the edits into pieces of at most `size`. Each piece has edits of one kind, in the order of the
+        fields."""
         for field in self.__struct_fields__:
             edits = getattr(self, field)
             for start in range(0, len(edits), size):
@@ -267,28 +268,34 @@ class StateTable:
         return bool(self._gathered)
 
     def gather(self, term: int, changes: Changes) -> None:
-        """Add the changes that were made by the most recently applied entries. `term` is the term of the last entry."""
-        if self._large.waiting:
+        """Buffer the changes that were made by the most recently applied entries, and decide whether a step is `due` to
+        write them. `term` is the term of the last entry."""
+        if self._large.waiting:  # large values are on disk already, so a step won't write them again
             changes.bytes -= self._large.bytes_saved(changes)
         rows = len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
         self._gathered.append(_Gathered(term, changes, rows))
         self._rows += rows
         self.bytes_behind += changes.bytes
 
+        # If the table is small and few keys are added, the buffered changes overwrite each other. A step writes each
+        # row only once, so the buffer may hold more.
         added_keys = changes.next_position - self._gathered[0].changes.next_position
-        if changes.keys <= GATHER_ROWS and added_keys <= GATHER_ROWS:  # a small table whose rows are overwritten
+        if changes.keys <= GATHER_ROWS and added_keys <= GATHER_ROWS:
             self._most_rows = GATHER_ROWS_AGAIN
         else:
             self._most_rows = GATHER_ROWS
 
         if self._batches_to_wait:
             self._batches_to_wait -= 1
-        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:  # a short command has removed many keys (rule 4)
+        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:
+            # So many rows with so few bytes are a mass deletion. Its step will be slow, too, so defer it: no write
+            # should have to wait for both.
             self._batches_to_wait = REST_ENTRIES
         self._update_due()
 
     def _update_due(self) -> None:
-        """A step is due once the buffer has reached one of its limits, unless the step is deferred."""
+        """A step is due once the buffer has too many batches, rows, bytes or bytes of large values, unless the step is
+        deferred after a mass deletion."""
         self.due = not self._batches_to_wait and (
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._most_rows
@@ -315,7 +322,7 @@ class StateTable:
         self.bytes_behind -= step.bytes
         for _ in range(step.batches):
             if deleted := self._gathered.popleft().changes.deleted:
-                free(deleted)
+                free(deleted)  # piece by piece, because freeing millions of items at once would delay the heartbeats
         self._update_due()
 
     # -- how much a step writes -------------------------------------------------------------------------------------
@@ -332,11 +339,14 @@ class StateTable:
         return self._write_step(least_rows=0, least_bytes=LARGE_STEP_BYTES, with_digest=True)
 
     def _write_step(self, least_rows: int, least_bytes: int, *, with_digest: bool) -> schema.Applied:
-        """Write the oldest changes: enough of them to reach both `least_rows` rows and `least_bytes` bytes, or all
-        changes if there are fewer, but no more than `MAX_STEP_BYTES`.
+        """Write the oldest changes in the caller's transaction, and return the tables' new `Applied`. The changes stay
+        in the buffer until `written` is called.
 
-        Computing the digest of the state takes a moment. The digest is empty if the state machine is already ahead of
-        the entries written here.
+        A small table gets all changes. A large one gets as many as `_plan_step` chooses for `least_rows` and
+        `least_bytes`.
+
+        `with_digest` adds the digest of the state to the result, which takes a moment to compute. The digest is empty
+        if the state machine is already ahead of the entries written here.
         """
         if self._is_small():
             count = len(self._gathered)
@@ -373,14 +383,21 @@ class StateTable:
         if self.bytes_behind <= MAX_STEP_BYTES:
             return True
         # Many small rewrites can hide larger rows from that estimate, so measure what the step would write.
+        return self._bytes_to_write() <= MAX_STEP_BYTES
+
+    def _bytes_to_write(self) -> int:
+        """Return the size of the buffered rows, counting only the last change to each."""
         rows = list(chain.from_iterable(changes.rows for changes in self.gathered))
         positions = map(attrgetter("position"), rows)
         latest = dict(zip(positions, rows, strict=True))
-        size = sum(len(row.key) + len(row.value) for row in paced(latest.values()) if row.value is not None)
-        return size <= MAX_STEP_BYTES
+        return sum(len(row.key) + len(row.value) for row in paced(latest.values()) if row.value is not None)
 
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
-        """Return how many of the oldest batches a step in a large table writes, and how many pages that changes."""
+        """Return how many of the oldest batches a step in a large table writes, and how many pages that changes.
+
+        A step normally ends at `STEP_PAGES` or `STEP_BYTES`. It goes on until it has both `least_rows` rows and
+        `least_bytes` bytes, but never beyond `MAX_STEP_BYTES`.
+        """
         pages: set[int] = set()
         count = 0
         rows = 0
@@ -409,15 +426,18 @@ class StateTable:
             keep_alive()
             db.execute("DELETE FROM state")
             keep_alive()
+
+        # Separate the rows to write from those to delete.
         removed = changes.removed
         removed.sort()
         latest = _latest_by_position(changes.rows, removed)
         system_rows = {name: data for name, data in changes.system_rows.items() if data is not None}
         removed_names = [name for name, data in changes.system_rows.items() if data is None]
 
-        self.journal.take(latest, system_rows, self._large.referring)  # removes what it takes from the first two
+        # The journal stores scattered overwrites more cheaply, and removes them from `latest` and `system_rows`.
+        self.journal.take(latest, system_rows, self._large.referring)
         puts = _as_state_rows(latest)
-        if self._large.waiting or self._large.referring:
+        if self._large.waiting or self._large.referring:  # a row only refers to a large value, instead of holding it
             puts = self._large.follow(changes, chain(latest, paced(removed)), puts)
         if changes.system_rows:
             self._file.format.upgrade_to(SYSTEM_ROWS_LEVEL)
@@ -429,8 +449,12 @@ class StateTable:
         schema.put_system_rows(db, system_rows)
 
     def _edit_or_record(self, deletions: Edits, puts: list[StateRow], changed_names: Iterable[str]) -> None:
-        """Make the deletions, and write the state rows `puts`. What is too much for one transaction is only recorded
-        (see "edits" above). `changed_names` are the rows of `kept` that this step writes or deletes."""
+        """Make the deletions, and write the state rows `puts`. `changed_names` are the rows of `kept` that this step
+        writes or deletes.
+
+        If there are very many deletions, they go to `leftover`. If the disk lacks room, they do so too, and the
+        overwrites go to `unfinished`. Both are recorded in the file, so that they are made even after a crash.
+        """
         most_deletions = DELETE_AT_ONCE
         if len(self.leftover) >= len(deletions):  # deleting them now is cheaper than rewriting a long record
             most_deletions *= BESIDE_LEFTOVER
@@ -441,17 +465,24 @@ class StateTable:
 
         if lacks_room:
             puts = self._postpone_overwrites(puts)
-        # An old deletion must not remove a row that is written again.
-        reused_names = self._recorded_names.intersection(changed_names)
-        if reused_names:
-            self.leftover.names = [name for name in paced(self.leftover.names) if name not in reused_names]
+        has_cancelled = self._cancel_deletions(changed_names)
         if lacks_room or deletes_too_many:
             self._leave_over(deletions)
+            self.record_edits(compress=lacks_room)
         else:
             deletions.write(self._file.db)
-        if lacks_room or deletes_too_many or reused_names:
-            self.record_edits(compress=lacks_room)
+            if has_cancelled:
+                self.record_edits(compress=False)
         put(self._file.db, *schema.PUT_STATE, puts)
+
+    def _cancel_deletions(self, changed_names: Iterable[str]) -> bool:
+        """Cancel the leftover deletions of these rows of `kept`, which would otherwise remove the rows' new content.
+        Returns whether there were any, in which case the caller must call `record_edits`."""
+        reused_names = self._recorded_names.intersection(changed_names)
+        if not reused_names:
+            return False
+        self.leftover.names = [name for name in paced(self.leftover.names) if name not in reused_names]
+        return True
 
     def _postpone_overwrites(self, puts: list[StateRow]) -> list[StateRow]:
         """Move the rows that overwrite others to `unfinished`, and return the rows that must be written now."""
@@ -478,7 +509,8 @@ class StateTable:
         )
 
     def record_edits(self, *, compress: bool = True) -> None:
-        """Store `unfinished` and `leftover` in the metadata `unfinished`, or delete that row if both are empty."""
+        """Store the edits that are yet to be made, both `self.unfinished` and `self.leftover`, in the row 'unfinished'
+        of the table `fact`. Delete that row if there are none. `compress` saves space, but takes time."""
         self._recorded_names = set(paced(self.leftover.names))
         edits = msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten)
         if not edits:
@@ -500,7 +532,8 @@ def _latest_by_position(rows: list[KeyChange], removed: list[int]) -> dict[int, 
 
 
 def _as_state_rows(latest: dict[int, KeyChange]) -> list[StateRow]:
-    """Return a row of the table `state`, with its checksum, for each change that stores a value."""
+    """Return a row of the table `state` for each change that stores a value: the position, key, value, revision and
+    checksum."""
     return [
         # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
         (at, bytearray(row.key), bytearray(row.value), row.revision, state_crc(at, row.key, row.value, row.revision))
@@ -524,7 +557,8 @@ def _write_sessions(db: sqlite3.Connection, sessions: Mapping[int, Session | Non
 
 
 def _pages(changes: Changes, has_journal: bool) -> set[int]:
-    """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many."""
+    """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many, because
+    these are enough to fill a step."""
     written: Iterable[KeyChange] = changes.rows
     if has_journal:  # it takes the short overwrites, so these change no page of the table
         written = filterfalse(is_short_overwrite, paced(changes.rows))
@@ -585,8 +619,11 @@ def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int,
 
 
 def key_rows(db: sqlite3.Connection, journal: Overwrites, after: int = 0) -> Generator[tuple[int, bytes, bytes, int]]:
-    """Yield the position, key, value and revision of each key, in order. `after` is the position after which to begin.
-    Like the functions below, this raises `Damage` if a checksum is wrong."""
+    """Yield the position, key, value and revision of each key after the position `after`, in order. The rows appear as
+    they will be once the recorded edits are made and the journal is merged.
+
+    Like the functions below, this raises `Damage` if a checksum is wrong.
+    """
     select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
     edits = unfinished(db)
     cursor = db.execute(select, (after,))
@@ -598,7 +635,9 @@ def key_rows(db: sqlite3.Connection, journal: Overwrites, after: int = 0) -> Gen
 def _edited(rows: sqlite3.Cursor, edits: Edits) -> Generator[tuple[Any, ...]]:
     """Yield state rows as they will be after these edits."""
     removed = set(edits.removed)
-    rewritten = {at: (at, bytes(key), bytes(value), *rest) for at, key, value, *rest in edits.rewritten}
+    rewritten = {}
+    for position, key, value, revision, crc in edits.rewritten:
+        rewritten[position] = (position, bytes(key), bytes(value), revision, crc)  # with the types that SQLite returns
     with closing(rows):
         for row in rows:
             position = row[0]
@@ -614,8 +653,11 @@ def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int,
 
 
 def read_system_rows(db: sqlite3.Connection, journal: Overwrites, after: str = "") -> Generator[tuple[str, bytes]]:
-    """Yield the name and the content of each row of `kept`, in order. Yields nothing if the file has format 1, which
-    has no such table."""
+    """Yield the name and the content of each row of `kept` after the name `after`, in order. The rows appear as they
+    will be once the recorded deletions are made and the journal is merged.
+
+    Yields nothing if the file has format 1, which has no such table.
+    """
     if not schema.has_system_rows(schema.format_of(db)):
         return
     removed = set(unfinished(db).names)
