@@ -308,8 +308,7 @@ class Engine:
         self._settle_membership(members)
 
     def _restart_from_snapshot(self, loaded: LoadedState) -> None:
-        """Take the state and the configuration from a snapshot that the store has just installed (figure 13, rule
-        8)."""
+        """Take the state and the configuration from a snapshot that was just installed (figure 13, rule 8)."""
         state = self.state
         store = self.store
         self.machine.restore(loaded)

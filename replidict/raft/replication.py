@@ -482,8 +482,7 @@ class Follower:
                 state.commit_index = verified_commit
 
     def _match(self, message: AppendEntries) -> int | None:
-        """Compare the logs, remove conflicting entries, and append the new ones (figure 2, AppendEntries, rules 2 to
-        4).
+        """Compare the logs, remove conflicting entries, and append the new ones (figure 2, AppendEntries).
 
         Returns the last index that is known to match, or None if the entry before the new ones differs or is missing.
         Raises `StorageError` if an entry that differs is committed.

@@ -119,7 +119,7 @@ class MemberRecord:
 
     @property
     def may_move(self) -> bool:
-        """Whether the other members will recognize this node at another address. For that, the cluster must use
+        """Whether the other members will recognize this node at another address. As a rule, the cluster must use
         `discover=`, know this node's id, and have reached `MOVING_LEVEL`."""
         if self.promises is not None:  # it is not a member yet
             return True
