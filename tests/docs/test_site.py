@@ -73,10 +73,11 @@ def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
 
 def test_every_adapter_is_in_the_reference() -> None:
     """docs/reference/api shows each public class and function of `replidict.contrib`."""
+    shared_by_adapters = {"caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_slips"}
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")
-        if file.stem not in ("entries", "keys", "opened", "calls", "settings", "quota")  # shared by the adapters
+        if file.stem not in shared_by_adapters
         and file.stem not in ("patroni_config", "patroni_launchers")  # used through patroni.yml and the commands
         for name in re.findall(r"^(?:class|def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
     ]

@@ -189,8 +189,9 @@ def _parsed(lines: Iterator[str], header: _Row, names: list[str]) -> Iterator[tu
             yield file.row_line, row
             file.end_row()
     except csv.Error as error:
+        causes = "a quote is not closed, something other than the separator follows it, or a cell is too long"
         advice = 'put a cell that has quotes in quotes, and double those inside it, as in "a 12"" record"'
-        raise InvalidFile(f"a quote is not closed, or a cell is too long ({error}): {advice}", file.row_line) from error
+        raise InvalidFile(f"{causes} ({error}): {advice}", file.row_line) from error
 
 
 def _has_spaces(header: _Row, spaced: str) -> bool:
