@@ -6,6 +6,7 @@ On Windows:
 2. A thread that waits for sockets can be woken only through a socket, not through a pipe.
 3. Ctrl-C does not interrupt a thread that waits for a lock. The signal is handled only after the wait.
 4. With `SO_REUSEADDR`, two processes can listen on the same port.
+5. The mode of a new file is ignored. It inherits its folder's permissions, which often let every user read it.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
+from io import FileIO
 from math import inf
 from pathlib import Path
 from urllib.parse import unquote
@@ -52,6 +54,9 @@ FSYNC_STOPS_IN_CACHE = sys.platform == "darwin"
 # Constants of macOS that Python may lack.
 _MACOS_OFD_SETLK = 90
 _MACOS_SO_NWRITE = 0x1024
+
+_WINDOWS_CREATE_NEW = 1
+_WINDOWS_ONLY_THESE_RULES = 4  # DACL_SECURITY_INFORMATION
 
 # `clock` is set at import, so that deadlines still work in tests that freeze time by patching the `time` module.
 if sys.platform == "win32":
@@ -158,6 +163,50 @@ def path_in_url(quoted: str) -> str:
     """Return the file name for the path of a URL. On Windows, `/C:/folder` stands for `C:/folder`."""
     path = unquote(quoted)
     return re.sub("^/(?=[A-Za-z]:)", "", path) if sys.platform == "win32" else path
+
+
+def open_secret(path: Path) -> FileIO:
+    """Create or empty a file that other users can't read, except for administrators, and open it for writing. Raises
+    `OSError`."""
+    if sys.platform == "win32":
+        _keep_from_other_users(str(path))
+    return FileIO(path, "w", opener=partial(os.open, mode=0o600))
+
+
+if sys.platform == "win32":
+
+    def _keep_from_other_users(path: str) -> None:
+        """Allow only this user, the system and administrators to use a file, which is created if necessary (rule 5).
+        A file system without permissions, such as exFAT, ignores that."""
+        import ctypes
+        from ctypes import byref, c_void_p
+
+        kernel = ctypes.WinDLL("kernel32")
+        security = ctypes.WinDLL("advapi32", use_last_error=True)
+        kernel.CreateFileW.restype = c_void_p
+
+        def check(succeeded: int) -> None:
+            if not succeeded:
+                raise ctypes.WinError(ctypes.get_last_error())
+
+        own_token = c_void_p(-4)
+        token_user = (c_void_p * 32)()  # TOKEN_USER, which begins with the address of the user's id
+        check(security.GetTokenInformation(own_token, 1, token_user, ctypes.sizeof(token_user), byref(c_void_p())))
+        with ExitStack() as allocated:
+            user = ctypes.c_wchar_p()
+            check(security.ConvertSidToStringSidW(c_void_p(token_user[0]), byref(user)))
+            allocated.callback(kernel.LocalFree, user)
+            rules = f"D:P(A;;FA;;;{user.value})(A;;FA;;;SY)(A;;FA;;;BA)"
+            permissions = c_void_p()
+            check(security.ConvertStringSecurityDescriptorToSecurityDescriptorW(rules, 1, byref(permissions), None))
+            allocated.callback(kernel.LocalFree, permissions)
+            attributes = (c_void_p * 3)(struct.calcsize("3P"), permissions, None)  # SECURITY_ATTRIBUTES
+            # A new file has its permissions from the start, or another user could open it first, and keep it open.
+            handle = kernel.CreateFileW(path, 0, 0, attributes, _WINDOWS_CREATE_NEW, 0, None)
+            if handle == c_void_p(-1).value:  # it may have come with a copied folder; `open` reports other errors
+                security.SetFileSecurityW(path, _WINDOWS_ONLY_THESE_RULES, permissions)
+            else:
+                kernel.CloseHandle(c_void_p(handle))
 
 
 def lock(descriptor: int, *, shared: bool = False) -> None:

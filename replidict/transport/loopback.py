@@ -2,8 +2,8 @@
 
 Rules:
 
-1. The file has the port and a random key, which is new for each listener. So the permissions of the directory decide
-   who may attach.
+1. The file has the port and a random key, which is new for each listener. Only the node's user and administrators
+   may read it, even if others may read the directory: whoever attaches can write, and learns the cluster's secret.
 2. Both sides prove that they have the key as `proofs` describes, before any message is sent. The caller needs that as
    well, because any program may have taken the port of a node that was killed. Nothing is encrypted: the traffic never
    leaves the machine, and nobody can get between two sockets on loopback.
@@ -18,8 +18,6 @@ Rules:
 from __future__ import annotations
 
 import hmac
-import io
-import os
 import secrets
 import socket
 import struct
@@ -30,6 +28,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from replidict.runtime.operating_system import open_secret
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
 from replidict.transport.proofs import Side, sides_of, transcript_of
@@ -108,7 +107,7 @@ class LoopbackEntrance:
         self._callers: dict[int, _Caller] = {}  # by file descriptor, in the order of their arrival
         with closed_on_error(listener_at(socket.AF_INET, (HOST, 0))) as self.listener:
             _, port = self.listener.getsockname()
-            self._file = io.FileIO(directory / NAME, "w", opener=partial(os.open, mode=0o600))
+            self._file = open_secret(directory / NAME)
             try:
                 self._file.write(_RECORD.pack(port, self._key))
             except OSError:

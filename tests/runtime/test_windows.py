@@ -1,5 +1,7 @@
-"""Durations and paths that only Windows has trouble with. `make windows` runs these tests, too."""
+"""Durations, paths and permissions that only Windows has trouble with. `make windows` runs these tests, too."""
 
+import ctypes
+import re
 import sys
 
 import pytest
@@ -8,6 +10,7 @@ from replidict import ReplicatedDict
 from replidict.archive.urls import place_at
 from replidict.contrib.settings import parse_url
 from replidict.testing.cluster import free_addresses
+from replidict.transport import loopback
 from tests.support.share import opened
 
 YEAR = 365 * 86_400
@@ -39,3 +42,23 @@ def test_a_path_may_begin_with_a_host(tmp_path):
     with ReplicatedDict(rf"\\?\{tmp_path}\d") as d:
         d["key"] = 1
         assert d.backup(rf"\\?\{tmp_path}\backup.db").keys == 1
+
+
+def permitted(path):
+    """Return the users and groups to which Windows grants any access to a file."""
+    security = ctypes.WinDLL("advapi32")
+    found = ctypes.create_string_buffer(4096)
+    assert security.GetFileSecurityW(str(path), 4, found, len(found), ctypes.byref(ctypes.c_uint32()))
+    rules = ctypes.c_wchar_p()
+    assert security.ConvertSecurityDescriptorToStringSecurityDescriptorW(found, 1, 4, ctypes.byref(rules), None)
+    return set(re.findall(r"\(A;[^)]*;([^;)]+)\)", rules.value))
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="other systems obey the file's mode")
+@pytest.mark.parametrize("was_copied", [False, True])
+def test_other_users_cannot_read_the_key(tmp_path, was_copied):
+    """Apart from the system and the administrators, only one user has access."""
+    if was_copied:
+        (tmp_path / loopback.NAME).touch()
+    with opened(tmp_path):
+        assert len(permitted(tmp_path / loopback.NAME) - {"SY", "BA"}) == 1
