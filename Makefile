@@ -6,6 +6,7 @@ PYTHON ?= $(shell for each in $(PYTHONS); do $$each $(IS_RECENT) && echo $$each 
 SEEDS ?= 100
 VENV := .venv
 BIN := $(VENV)/bin
+IS_USABLE = $(shell $(BIN)/python $(IS_RECENT) && echo yes)
 READY := $(VENV)/.ready
 BYTECODE := $(VENV)/.bytecode
 LOCK := constraints.txt
@@ -31,7 +32,7 @@ STRUCTURE := tests/test_architecture.py
 CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
 	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
-.PHONY: demo bench test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean
+.PHONY: demo bench test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean new-venv
 
 demo: $(VENV)/.package
 	$(BIN)/python -m examples.demo
@@ -102,10 +103,10 @@ lock:
 # An environment whose Python is too old or gone is replaced.
 define create_venv
 $(if $(shell $(or $(PYTHON),false) $(IS_RECENT) && echo found),,$(error Found no Python 3.11 or newer. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python))
-$(PYTHON) -m venv $(if $(shell $(BIN)/python $(IS_RECENT) && echo usable),,--clear) $(VENV)
+$(PYTHON) -m venv $(if $(IS_USABLE),,--clear) $(VENV)
 endef
 
-$(VENV)/.package: pyproject.toml $(LOCK)
+$(VENV)/.package: pyproject.toml $(LOCK) $(if $(IS_USABLE),,new-venv)
 	$(create_venv)
 	$(PIP) pip
 	$(INSTALL) --editable .
