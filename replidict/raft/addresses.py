@@ -35,14 +35,17 @@ class Addresses:
         self._state = state
 
     def name_of(self, node_id: str, address: str) -> str | None:
-        """Return the name of the node with this id at this address, or None if it can't be a member (rule 1). If the id
-        is unknown, the address is taken for the name, and the caller must check who was there before."""
+        """Return the name of the node with this id at this address, or None if it can't be a member (rule 1).
+
+        If no configuration has the id, the node is named after its address. The caller must then check that no other
+        node was seen at that address before.
+        """
         configurations = self._state.configurations
         if name := configurations.name_of(node_id):
             return name
         members = configurations.current
         if members.autopilot is None:
-            return address
+            return address  # without `discover`, members don't move, so a member's name is its address
         if configurations.identity(address) is not None:
             return None  # that name belongs to another node
         if members.has_forgotten(node_id):
@@ -68,11 +71,14 @@ class Addresses:
     def _record(self, peer: Peer, node_id: str, address: str) -> None:
         """Store a member's address, and log it if the member has moved."""
         state = self._state
-        before = state.address_of(peer.address)
-        if state.shown().get(peer.address) != address:
+        name = peer.address
+        old_address = state.address_of(name)
+        # Of two members that were last seen at one address, only one is shown there. So store the address even if it
+        # is unchanged but shown for the other one: the member that was stored last has the better claim.
+        if state.shown().get(name) != address:
             state.store.member.set_address(node_id, address)
-        if before != address:
-            logger.info("%s: the member that was at %s is at %s now", state.own_address, before, address)
+        if old_address != address:
+            logger.info("%s: the member that was at %s is at %s now", state.own_address, old_address, address)
 
     def on_report(self, report: LinksAre) -> None:
         """Learn from a peer where the other members are, and what they have acknowledged."""
@@ -83,9 +89,10 @@ class Addresses:
                 self.found(link.process.node_id, link.address)
 
     def _learn_acknowledged(self, node_id: str, acknowledged: Acknowledged) -> None:
-        """Store what a peer says that a member has on disk, if that is more than this node knew (rule 3)."""
+        """Store what a peer says that a member has on disk, if that is more than this node knew (rule 3). If this
+        node has no address for that member yet, also take the one that the member had at that time."""
         if self._state.configurations.name_of(node_id) is None:
-            return
+            return  # it is not a member
         record = self._state.store.member
         known = record.pins.acknowledged.get(node_id)
         if known is not None and known.index >= acknowledged.index:
@@ -97,32 +104,40 @@ class Addresses:
     # -- older copies (rule 3) ----------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Note which committed entries the peers have on disk. `PeerProgress` loses that when a leader steps down."""
+        """Update `Peer.stored`, the last committed entry that a peer is known to have on disk. Unlike `match_index`,
+        it stays valid when the leader changes. A leader knows it for every peer, and a follower only for the leader."""
         state = self._state
         if state.is_leader:
             for peer in state.peers.values():
                 committed_there = min(peer.progress.match_index, state.commit_index)
                 peer.stored = max(peer.stored, committed_there)
         elif leader := state.leading_peer:
-            leader.stored = state.commit_index  # a leader has synced an entry before any answer to it arrives
+            # A leader syncs each entry before it reads any acknowledgement, so it has all that is committed.
+            leader.stored = state.commit_index
 
     def on_disconnected(self, peer: Peer) -> None:
-        """Store what a peer is known to have on disk, because its connection is ending. Only with `discover`."""
+        """Store how much of the log a peer has on disk, because its connection is ending. If the peer returns at
+        another address with less than that, it is refused as an older copy (rule 3)."""
         state = self._state
-        node_id = peer.process.node_id
-        if state.members.autopilot is None or not peer.connected:
+        uses_discover = state.members.autopilot is not None
+        if not uses_discover or not peer.connected:
             return
-        self.tick()
+        self.tick()  # brings `peer.stored` up to date
+        node_id = peer.process.node_id
         known = state.store.member.pins.acknowledged.get(node_id)
-        if peer.stored and (known is None or known.index <= peer.stored):
+        knows_more_already = known is not None and known.index > peer.stored
+        if peer.stored > 0 and not knows_more_already:
             acknowledged = Acknowledged(peer.stored, state.address_of(peer.address))
             state.store.member.set_acknowledged(node_id, acknowledged)
 
     def refusal(self, node_id: str, address: str, last_index: int) -> str | None:
-        """Return why the node with this id, whose log ends at `last_index`, is refused at this address, or None."""
+        """Return why the node with this id is refused at this address, or None if it is accepted. It is refused if it
+        has moved, and its log, which ends at `last_index`, lacks committed entries that it once had (rule 3)."""
         known = self._state.store.member.pins.acknowledged.get(node_id)
-        if known is None or known.address == address:
-            return None  # only a member that has moved is checked (rule 3)
+        if known is None:
+            return None
+        if known.address == address:
+            return None  # it has not moved, so it may just have lost power, and gets the entries again
         if last_index >= known.index:
             return None  # it still has all that it has acknowledged
         return f"at {known.address} it had stored the log up to entry {known.index}, and now that ends at {last_index}"

@@ -117,8 +117,11 @@ class MemberSet:
         )
 
     def freeing(self, name: str, node_id: str | None) -> Self:
-        """Return this configuration, prepared for the node with this id to join under this name. A forgotten member
-        that has the name gets another one, so that it can still come back."""
+        """Return a copy of this configuration in which `name` is free for the joining node `node_id`.
+
+        Only the list of forgotten members changes: those that were removed for being silent, and may come back. The
+        joining node is taken off that list. Another node on it that has `name` is renamed.
+        """
         if self.autopilot is None:
             return self
         forgotten = []
@@ -149,7 +152,10 @@ class MemberSet:
 
 
 class Configurations:
-    """The configurations in the log, oldest first; the last one is in force."""
+    """The configurations in the log, oldest first; the last one is in force.
+
+    The first one is always committed: it was applied, or adopted from another member. The others may be truncated.
+    """
 
     def __init__(self, applied: MemberSet, entries: Iterable[Entry] = ()) -> None:
         """Start with the applied configuration, and add any configurations found in `entries`."""
@@ -164,8 +170,8 @@ class Configurations:
         return frozenset(address for members in self._known for address in members.all)
 
     def identity(self, address: str) -> str | None:
-        """Return the id of the node at this address, according to the latest configuration that includes the address.
-        Returns None if the id is unknown."""
+        """Return the id of the node at this address, according to the latest configuration in which it is a member. If
+        it is a member of none, the one in force may still list its id. Returns None if the id is unknown."""
         for members in reversed(self._known):
             if address in members.all:
                 return members.node_ids.get(address)
@@ -176,12 +182,14 @@ class Configurations:
         for members in reversed(self._known):
             for name, known_id in members.node_ids.items():
                 if known_id == node_id:
-                    # A later configuration may have given the name to another node.
-                    return name if self.identity(name) == node_id else None
+                    if self.identity(name) != node_id:
+                        return None  # a later configuration has given the name to another node
+                    return name
         return None
 
     def own_name(self, node_id: str) -> str | None:
-        """Return the latest name of the node with this id, even if it is a forgotten member. None if it has none."""
+        """Return the latest name of the node with this id, or None if it has none. Unlike `name_of`, this also finds a
+        member that was removed for being silent (a forgotten one), so that such a node still knows its own name."""
         for members in reversed(self._known):
             for name, known_id in members.identities.items():
                 if known_id == node_id:
@@ -196,19 +204,20 @@ class Configurations:
         return self._known[0]  # it was adopted before this node's log had its entry (rule 4)
 
     def note(self, entries: Iterable[Entry]) -> bool:
-        """Add any configurations found in new log entries. Returns whether there were any."""
-        before = len(self._known)
+        """Put the configurations in new log entries in force (rule 1). Returns whether any was new."""
+        count_before = len(self._known)
         for entry in entries:
+            # An entry is old news if this node has already adopted that configuration or a later one (rule 4).
             if cmd.is_configuration(entry.command) and entry.index > self.current.index:
                 configuration = cmd.decode_at(entry.index, entry.command)
                 if isinstance(configuration, Configuration):
                     self.current = MemberSet.of(entry.index, configuration)
                     self._known.append(self.current)
-        return len(self._known) != before
+        return len(self._known) != count_before
 
     def cut(self, index: int) -> bool:
-        """Drop the configurations at `index` and above, whose entries were truncated. Returns whether there were
-        any."""
+        """Drop the configurations at `index` and above, whose entries were truncated, so that the last remaining one
+        is in force again. Returns whether any was dropped."""
         applied, *later = self._known
         kept = [members for members in later if members.index < index]
         self._known = [applied, *kept]
@@ -216,7 +225,10 @@ class Configurations:
         return len(kept) < len(later)
 
     def adopt(self, committed: MemberSet, commit_index: int) -> bool:
-        """Adopt a configuration that another member knows to be committed (rule 4). Returns whether it was new."""
+        """Adopt a configuration that another member knows to be committed, in place of all older ones (rule 4).
+
+        Returns False, and changes nothing, unless it is newer than what this node's own `commit_index` has committed.
+        """
         if committed.index <= self.committed(commit_index).index:
             return False
         later = [members for members in self._known if members.index > committed.index]
@@ -234,7 +246,7 @@ class Configurations:
         Returns the newly applied configuration, or None if the applied one has not changed.
         """
         if len(self._known) == 1:
-            return None
+            return None  # the usual case: no change is in progress
         applied = self.committed(index)
         if applied is self._known[0]:
             return None

@@ -61,7 +61,8 @@ class _Comparison:
 
 
 class DigestComparison:
-    """Compares this node's digests with those of the other members."""
+    """Detects diverged members. The leader regularly asks each follower for the digest (a hash) of its state at one log
+    index. A node whose digest differs from that of the majority stops."""
 
     def __init__(self, state: RaftState, digest: Callable[[], bytes], is_slow: Callable[[], bool]) -> None:
         """`digest` returns the digest of the state at `state.last_applied`. `is_slow` returns whether computing it now
@@ -99,8 +100,8 @@ class DigestComparison:
     # -- leader -------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Leader: begin a comparison if one is due. Raises `StorageError` if a majority has a different digest than
-        this node."""
+        """Leader: begin a comparison if one is due, and log a difference that no majority has decided. Raises
+        `StorageError` if a majority has a different digest than this node."""
         state = self._state
         if not state.is_leader:
             return
@@ -110,19 +111,22 @@ class DigestComparison:
         if self._is_due(now):
             self._begin_comparison(now)
         if self.differing:
-            self.differing &= state.peers.keys()
+            self.differing &= state.peers.keys()  # forget the members that were removed
             self._log_difference(now)
 
     def _is_due(self, now: float) -> bool:
-        """Leader: whether to begin a comparison now (rule 1)."""
+        """Leader: whether to begin a comparison now. While computing the digest would delay writes, the comparison is
+        put off, but for no more than `DELAY` seconds (rule 1)."""
         if now < self._next:
             return False
         if self.latest is not None and self._state.last_applied <= self.latest.index:
             return False  # nothing has changed since the last one
-        is_quick = self._quick_at == now
-        return is_quick or now >= self._quick_at + DELAY
+        is_quick = self._quick_at == now  # `tick` has just set it, unless the digest is slow
+        has_waited_enough = now >= self._quick_at + DELAY
+        return is_quick or has_waited_enough
 
     def _begin_comparison(self, now: float) -> None:
+        """Leader: compute this node's digest at the last applied index, and have every peer asked for its own."""
         state = self._state
         self._next = now + INTERVAL
         mine = DigestAt(state.last_applied, self._digest())
@@ -152,8 +156,8 @@ class DigestComparison:
         )
 
     def question(self, peer: Peer) -> DigestAt | None:
-        """Leader: return the latest digest if it is time to ask this peer for its own at the same index, otherwise
-        None."""
+        """Leader: return the digest to put into the next `AppendEntries`, which asks the peer for its own at the same
+        index, and note that the peer was asked. Returns None if there is no need to ask now."""
         latest = self.latest
         if latest is None:
             return None
@@ -161,18 +165,22 @@ class DigestComparison:
             return None  # the peer has answered
         now = self._state.clock()
         asked_index, asked_at = self._asked.get(peer, (0, 0.0))
-        if asked_index == latest.index and now - asked_at < INTERVAL:
+        was_just_asked = asked_index == latest.index and now - asked_at < INTERVAL
+        if was_just_asked:
             return None  # its answer may still come
         self._asked[peer] = (latest.index, now)
         return latest
 
     def verdict(self, peer: Peer) -> DigestAt | None:
-        """Leader: return the majority's digest if this peer has reported a different one, otherwise None."""
+        """Leader: return the majority's digest if this peer has reported a different one, otherwise None. The peer
+        stops when it receives that digest."""
         reported = peer.digest
         if reported is None or peer.address not in self.differing:
             return None
         comparison = self._comparisons.get(reported.index)
-        if comparison is None or comparison.agreed is None or comparison.agreed == reported.digest:
+        if comparison is None or comparison.agreed is None:
+            return None  # the comparison is forgotten, or no majority agrees yet
+        if comparison.agreed == reported.digest:
             return None
         return DigestAt(reported.index, comparison.agreed)
 
@@ -189,7 +197,8 @@ class DigestComparison:
     # -- both ---------------------------------------------------------------------------------------------------------
 
     def _record(self, index: int, address: str, digest: bytes) -> None:
-        """Add a member's digest. Raises `StorageError` if the majority's digest differs from this node's."""
+        """Add a member's digest to the comparison at `index`, and judge that comparison if it has this node's own
+        digest. Raises `StorageError` if the majority's digest differs from this node's."""
         comparison = self._comparisons.setdefault(index, _Comparison(self._state.clock()))
         comparison.digests[address] = digest
         if len(self._comparisons) > REMEMBERED:
@@ -199,7 +208,8 @@ class DigestComparison:
             self._judge(index, comparison)
 
     def _judge(self, index: int, comparison: _Comparison) -> None:
-        """Stop if the majority has another digest than this node (rule 2). Otherwise note which members differ."""
+        """Stop this node if the majority has another digest (rule 2). Otherwise note whether its digest is confirmed at
+        `index`, and which members differ from it."""
         state = self._state
         mine = comparison.digests[state.address]
         comparison.find_agreed(state.members)
@@ -234,12 +244,15 @@ class DigestComparison:
     # -- follower -----------------------------------------------------------------------------------------------------
 
     def on_leader_digests(self, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
-        """Follower: handle the digests in an `AppendEntries`. `asked` is the leader's, and `agreed` is the majority's.
-        Raises `StorageError` if this node's digest differs from the majority's."""
+        """Follower: handle the digests in an `AppendEntries`.
+
+        `asked` is the leader's own digest, and asks for this node's at the same index. `agreed` is the majority's,
+        and is sent only to a node that differs from it. In that case, this raises `StorageError`.
+        """
         if agreed is not None:
             self._check_against(agreed)
         if self.wanted is not None and self.wanted < self._state.last_applied:
-            self.wanted = None  # a snapshot has skipped that index
+            self.wanted = None  # a snapshot has skipped that index, so the earlier request can't be answered
         if asked is not None:
             self._on_asked(leader, asked)
 
@@ -257,20 +270,26 @@ class DigestComparison:
             self._stop(agreed.index, mine, agreed.digest)
 
     def _on_asked(self, leader: str, asked: DigestAt) -> None:
-        """Follower: answer with this node's digest at the same index, now or when that entry is applied (rule 1)."""
+        """Follower: record the leader's digest, and answer with this node's own at the same index (rule 1). If this
+        node has not applied that entry yet, set `wanted`, so that the engine has the digest computed when it does."""
         applied = self._state.last_applied
-        self.differing &= {leader}
+        self.differing &= {leader}  # forget any earlier leader
         self._record(asked.index, leader, asked.digest)
         mine = self._own_digest(asked.index)
         if mine is not None:
-            self.answer = DigestAt(asked.index, mine)
-        elif asked.index >= applied and self.wanted is None:
-            self.wanted = asked.index
-            if asked.index == applied:
-                self.make_wanted_digest()
+            self.answer = DigestAt(asked.index, mine)  # the leader has asked again
+            return
+        if asked.index < applied:
+            return  # too late: the state at that index is gone
+        if self.wanted is not None:
+            return  # an earlier request comes first
+        self.wanted = asked.index
+        if asked.index == applied:
+            self.make_wanted_digest()
 
     def make_wanted_digest(self) -> None:
-        """Follower: compute the digest that the leader has asked for. The last applied index must be `wanted`."""
+        """Follower: compute the digest that the leader has asked for, queue it as the answer, and compare it with the
+        leader's. The last applied index must be `wanted`."""
         index = self._state.last_applied
         digest = self._digest()
         self.wanted = None
@@ -280,6 +299,7 @@ class DigestComparison:
     # -- stopping -----------------------------------------------------------------------------------------------------
 
     def _stop(self, index: int, mine: bytes, right: bytes) -> None:
+        """Stop this node for good, because its digest at `index` is not the majority's. Raises `StorageError`."""
         finding = (
             f"its state at entry {index} of the log is not that of the majority (digest {mine.hex()} instead of "
             f"{right.hex()})"

@@ -52,25 +52,39 @@ def check_snapshot(state: RaftState, machine: FSM, snapshot: LoadedState) -> Non
         stop_diverged(state, "the leader's snapshot is from a cluster that was founded anew at the same addresses")
     index = state.last_applied
     if index == 0:
-        return
+        return  # this node has applied nothing
+    # Two logs have the same entry at an index only if the same term, with the same id, wrote it.
     their_term_ids = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW))
     their_id = their_term_ids.at(index)
-    if their_id is not None and their_id != machine.term_ids.at(index):
+    if their_id is None:
+        return  # the snapshot no longer remembers that term
+    if their_id != machine.term_ids.at(index):
         stop_diverged(state, f"the leader's snapshot lacks entry {index} of the log, which is committed here")
 
 
 def _is_of_another_founding(machine: FSM, snapshot: LoadedState) -> bool:
-    """Whether the snapshot is certainly from another cluster. The term ids can't tell, because a cluster's first term
-    has none."""
+    """Whether the snapshot is certainly from another cluster, which was founded at the same addresses.
+
+    Term ids can't show that, because a cluster's first term has none. So this compares the origins: the row
+    "identity", which a leader writes when it raises the feature level.
+    """
     if machine.revision == 0:
         return False  # this node has nothing to lose
     origin = machine.system_rows.encoded.get("identity")
     if origin is None or origin == snapshot.other_rows.get("identity"):
         return False
-    origin_is_final = machine.level >= FINAL_ORIGIN_LEVEL or machine.level >= snapshot.level
-    if origin_is_final or snapshot.revision < machine.revision:
+    # Below `FINAL_ORIGIN_LEVEL`, a cluster may replace its own origin when it raises its feature level.
+    may_have_replaced_origin = machine.level < FINAL_ORIGIN_LEVEL and machine.level < snapshot.level
+    if not may_have_replaced_origin:
         return True
-    # The origin may just have been replaced. In that case, this node has every value that is old enough.
+    return _contradicts_data(machine, snapshot)
+
+
+def _contradicts_data(machine: FSM, snapshot: LoadedState) -> bool:
+    """Whether the snapshot can't be a later state of this machine. A later state has no lower revision, and agrees with
+    the machine on every item that has not been written since the machine's revision."""
+    if snapshot.revision < machine.revision:
+        return True
     for key, item in snapshot.items.items():
         if item.revision <= machine.revision:
             own = machine.items.get(key)

@@ -44,7 +44,11 @@ COPY_ADVICE = (
 
 
 class Duplicates:
-    """Decides which process of a member may be connected."""
+    """Decides which process of a member may be connected.
+
+    Two processes with the same node id are *rivals*. That is normal just after a restart, when the old one is dead. But
+    if a process answers after its rival has started, it has *outlived* that start, and one of the two is a duplicate.
+    """
 
     def __init__(self, state: RaftState, outbox: Outbox, links: Links, network: TransportInterface) -> None:
         self._state = state
@@ -53,31 +57,37 @@ class Duplicates:
         self._network = network
 
     def refusal(self, peer: Peer, process: Process) -> tuple[str, str] | None:
-        """Return why a process that claims to be `peer` is refused, as (code, text), or None if it is accepted."""
+        """Decide on a process that connects as `peer`. Returns None to accept it, or else the code and the text of the
+        refusal. After the code "occupied", the process tries again. After "duplicate", it stops for good."""
         state = self._state
         links = self._links_to(peer, process.node_id)
         is_connected_here = state.address in links
         has_rival = any(link.process != process for link in links.values())
         if not is_connected_here and not has_rival:  # rule 1
             return None
-        if process not in peer.refused:
-            peer.refused = [*peer.refused, process][-REFUSED_MAX:]
-            self._links.changed = True
-        was_outlived = any(process.process_id in link.outlived for link in links.values())
-        if was_outlived:
-            state.warn(
-                f"processes of {peer.address}",
-                f"refused a second process of {peer.address}, because the first one is still running. Is it a copy of "
-                "that node's directory or machine?",
-                logging.WARNING,
-            )
+        self._note_refused(peer, process, links)
         address = state.address_of(peer.address)
         if self._has_lost(process, links):
             return "duplicate", f"another process is already running as {address}, with the same node id"
         return "occupied", f"an earlier connection of {address} to the cluster is still open"
 
+    def _note_refused(self, peer: Peer, process: Process, links: dict[str, Link]) -> None:
+        """Remember a refused process, so that the peers hear of it. Log it if its rival is known to be running."""
+        if process not in peer.refused:
+            peer.refused = [*peer.refused, process][-REFUSED_MAX:]
+            self._links.changed = True
+        was_outlived = any(process.process_id in link.outlived for link in links.values())
+        if was_outlived:
+            self._state.warn(
+                f"processes of {peer.address}",
+                f"refused a second process of {peer.address}, because the first one is still running. Is it a copy of "
+                "that node's directory or machine?",
+                logging.WARNING,
+            )
+
     def tick(self) -> None:
-        """Ask processes that have rivals whether they are alive (rule 2), and disconnect losers (rule 4)."""
+        """If anything about the connections has changed, check each connected process. Disconnect it if it has lost
+        against a rival (rule 4). Otherwise, if it has new rivals, ask it whether it is still alive (rule 2)."""
         if not self._links.changed:
             return
         for peer in list(self._state.peers.values()):
@@ -92,11 +102,11 @@ class Duplicates:
                 self._challenge(peer, self._rivals(peer, links))
 
     def _challenge(self, peer: Peer, rivals: list[str]) -> None:
-        """Ask a peer's process whether it is alive, unless it has outlived all these rivals already (rule 2)."""
+        """Ask a peer's process whether it is alive, unless it has already answered since all these rivals started."""
         if all(rival in peer.outlived for rival in rivals):
             return
         on_answer = partial(self._on_answer, peer, rivals)
-        # Every release answers `MembersRequest`, whether or not it is the leader.
+        # `MembersRequest` serves as a ping, because a node of any release answers it, whether or not it is the leader.
         peer.challenged = self._outbox.ask(peer, MembersRequest, on_answer)
 
     def _on_answer(self, peer: Peer, rivals: list[str], answer: MembersReply | None) -> None:
@@ -107,30 +117,33 @@ class Duplicates:
             peer.outlived = rivals
 
     def _links_to(self, peer: Peer, node_id: str) -> dict[str, Link]:
-        """Return the known connections to the node with this id at the peer's address, by the member at their other
-        end."""
+        """Return the connections that this node and its peers have to `peer`, by the member that has the connection.
+        Leaves out connections to a node with another id than `node_id`, such as an earlier holder of the name."""
         state = self._state
-        links = {
-            other.address: other.report.links[peer.address]
-            for other in state.peers.values()
-            if other.report is not None and peer.address in other.report.links
-        }
+        links = {}
+        for other in state.peers.values():
+            if other.report is not None and peer.address in other.report.links:
+                links[other.address] = other.report.links[peer.address]
         if peer.connected:
             links[state.address] = Link(peer.process, peer.outlived)
         return {address: link for address, link in links.items() if link.process.node_id == node_id}
 
     def _rivals(self, peer: Peer, links: dict[str, Link]) -> list[str]:
-        """Return the ids of the processes that have also claimed to be this connected peer."""
-        elsewhere = {link.process for link in links.values()}
+        """Return the ids of the other processes that have claimed to be this connected peer: those that another member
+        is connected to, and those that any member has refused."""
+        rivals = {link.process for link in links.values()}
         for other in self._state.peers.values():
             if other.report is not None:
-                elsewhere.update(other.report.refused.get(peer.address, ()))
-        # This node may have refused a process with the peer's own id: a copy of a running machine has the same one.
-        rivals = (elsewhere - {peer.process}) | set(peer.refused)
+                rivals.update(other.report.refused.get(peer.address, ()))
+        rivals.discard(peer.process)
+        # A process that this node has refused is a rival even if it has the same process id as the connected one,
+        # as the clone of a running machine does.
+        rivals.update(peer.refused)
         return sorted(rival.process_id for rival in rivals if rival.node_id == peer.process.node_id)
 
     def _has_lost(self, process: Process, links: dict[str, Link]) -> bool:
-        """Whether another process is known to have outlived the start of this one, and wins against it (rule 4)."""
+        """Whether `process` must give way to a rival: one that is known to have been running after `process` started,
+        and that ranks before it (rule 4). `links` are the members' connections to these processes."""
 
         def rank(candidate: Process) -> tuple[bool, str]:
             """The winner sorts first: the one that most members accept, or else the older one, whose id is lower."""
@@ -138,8 +151,8 @@ class Duplicates:
             has_majority = 2 * accepted_by > len(self._state.peers)
             return not has_majority, candidate.process_id
 
-        survivors = [link.process for link in links.values() if process.process_id in link.outlived]
-        return any(rank(survivor) < rank(process) for survivor in survivors)
+        running_rivals = [link.process for link in links.values() if process.process_id in link.outlived]
+        return any(rank(rival) < rank(process) for rival in running_rivals)
 
     def stop(self, witness: str, why: str) -> NoReturn:
         """Raise `StorageError`, because a member has found that this process is a duplicate (rule 3), or runs on an

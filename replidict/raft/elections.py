@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
@@ -102,7 +102,11 @@ class Elections:
         self._deadline = state.clock() + timeout * (1 + state.rng.random())
 
     def _become(self, role: Role, term: int, leader: str | None, voted_for: str | None = None) -> None:
-        """Set role, term, leader and vote. Term and vote are written to disk with the next commit."""
+        """Set role, term and leader, and call `on_role_change` if the role has changed.
+
+        `voted_for` records a vote. Without it, the vote is kept within a term, and cleared when the term changes. Term
+        and vote are written to disk with the next commit.
+        """
         state = self._state
         old_role = state.role
         old_term = state.term
@@ -118,19 +122,23 @@ class Elections:
         if role is old_role:
             return
         if old_role is LEADER:
-            pause = self._describe_pause()
-            if pause:
-                logger.warning("%s: no longer the leader of term %d: %s", state.own_address, old_term, pause)
+            self._warn_if_paused(old_term)
         self._on_role_change()
 
+    def _warn_if_paused(self, lost_term: int) -> None:
+        """Log a warning if a pause of this process is why it no longer leads `lost_term`."""
+        if pause := self._describe_pause():
+            logger.warning("%s: no longer the leader of term %d: %s", self._state.own_address, lost_term, pause)
+
     def _describe_pause(self) -> str | None:
-        """Describe the pause of this process that has cost it the leadership, if there was one. Replies that arrived
-        before the pause may keep a leader in office for another election timeout."""
+        """Describe a recent pause of this process that was long enough to cost it the leadership, or return None."""
         timeout = self._state.options.election_timeout
+        # Look back two timeouts, because replies from before the pause may keep a leader in office for one more.
         return blame_pause(timeout, "Options(election_timeout=)", within=2 * timeout)
 
     def follow(self, peer: Peer, term: int) -> None:
-        """Follow `peer`, the leader of `term`. `term` must not be lower than the current term (figure 2, candidates).
+        """Follow `peer`, the leader of `term`, and restart the election timer. `term` must not be lower than the
+        current term (figure 2, candidates).
 
         Raises `StorageError` if this node is also the leader of `term`, which Raft rules out.
         """
@@ -145,7 +153,8 @@ class Elections:
         self.on_leader_message()
 
     def on_leader_message(self) -> None:
-        """Restart the election timer, because a message from the current leader has arrived."""
+        """Note that a message from the current leader has arrived: refuse votes for one election timeout (rule 5), and
+        restart the election timer at its normal length."""
         state = self._state
         now = state.clock()
         self._heard_leader_at = now
@@ -170,8 +179,8 @@ class Elections:
             state.term,
         )
         self.step_down(state.term)
-        self._heard_leader_at = -inf
-        self._hurried_until = now + state.options.election_timeout
+        self._heard_leader_at = -inf  # no longer refuse votes for that leader's sake
+        self._hurried_until = now + state.options.election_timeout  # use short election timers until then
         longest_wait = state.options.heartbeat / 2
         self._deadline = now + longest_wait * state.rng.random()
 
@@ -191,30 +200,32 @@ class Elections:
             self._on_timer_expired(now)
 
     def _check_quorum(self, now: float) -> None:
-        """Leader: step down if no majority has answered within the last election timeout (rule 6)."""
+        """Leader: step down if no majority has answered within the last election timeout (rule 6). Nothing is decided
+        if this node was too busy to read messages during that time."""
         state = self._state
         since = now - state.options.election_timeout
         if self._busy_at > since:
-            return  # this node may not have read the answers yet
+            return
         heard = {peer.address for peer in state.peers.values() if peer.heard_at > since}
         if state.members.is_majority({state.address} | heard):
             return
-        if self._describe_pause() is None:  # otherwise, `_become` logs the true cause
+        was_paused = self._describe_pause() is not None
+        if not was_paused:  # after a pause, stepping down logs that as the cause instead
             logger.warning("%s: no majority answers: no longer the leader of term %d", state.own_address, state.term)
         self.step_down(state.term)
 
     def _on_timer_expired(self, now: float) -> None:
-        """Forget the leader, which has gone silent, and stand for election if this node may."""
+        """Forget the leader, which has gone silent, and begin a pre-vote, unless this node abstains or is no voter."""
         state = self._state
         # If the pre-vote fails, try again soon: perhaps the others have not noticed yet that the leader is gone.
         # Frequent pre-votes do no harm, because they don't change any node's term.
         self._deadline = now + state.options.heartbeat * (1 + state.rng.random())
         if state.leader is not None:
             self.step_down(state.term)
-        if self.abstains or not state.may_be_voter:  # rules 7 and 3
+        if self.abstains or not state.may_be_voter:
             return
         if state.is_only_voter:
-            self._become_candidate(transfer=False)
+            self._become_candidate(transfer=False)  # there is nobody to ask for a pre-vote
         else:
             self._request_votes(pre=True)
 
@@ -231,7 +242,11 @@ class Elections:
     # -- candidates -------------------------------------------------------------------------------------------------
 
     def _request_votes(self, *, pre: bool, transfer: bool = False) -> None:
-        """Ask the other voters for their votes in this term or, with `pre`, for their pre-votes for the next one."""
+        """Ask the other voters for their votes in this term or, with `pre`, for their pre-votes for the next one.
+
+        The count starts over, with this node's own vote. `transfer` tells the voters that the leader has asked for this
+        election, so that they vote although they have just heard from it.
+        """
         state = self._state
         wanted_term = state.term + 1 if pre else state.term
         self._ballot = _Ballot(pre, wanted_term)
@@ -244,10 +259,10 @@ class Elections:
         """Start an election in the next term. `transfer` says that the leader has asked for it (rule 5)."""
         state = self._state
         self._become(Role.CANDIDATE, state.term + 1, None, voted_for=state.address)
-        self._outbox.commit_and_send()  # rule 1
+        self._outbox.commit_and_send()  # the new term and this node's vote must be on disk before it asks (rule 1)
         self._restart_timer()
         self._request_votes(pre=False, transfer=transfer)
-        self._count()
+        self._count()  # the only voter wins at once
 
     def _count(self) -> None:
         """If a majority has voted for this node, go on from the pre-vote to the election, or become the leader."""
@@ -259,19 +274,21 @@ class Elections:
             self._lead()
 
     def _lead(self) -> None:
-        """Become the leader, and append an entry of the new term. Its commit shows what else is committed (Raft 8)."""
+        """Become the leader, and append an entry of the new term. Only when that entry is committed does the leader
+        know which earlier entries are committed (Raft 8)."""
         state = self._state
         self._become(Role.LEADER, state.term, state.address)
         logger.info("%s: leader of term %d", state.own_address, state.term)
         if self._level() >= cmd.BEGIN_TERM_LEVEL:
-            # The id tells this term from one with the same number after a rollback, when the clock will differ.
+            # If the members' disks are rolled back, a term's number may be used again. The clock then has another
+            # value, so it serves as an id that tells the two terms apart (see `raft.divergence`).
             term_id = f"{state.clock():.6f}"
             self._log.append(cmd.encode(cmd.BeginTerm(term_id)))
         else:
             self._log.append(cmd.NO_OP)
 
     def on_vote_reply(self, peer: Peer, message: VoteReply) -> None:
-        """Handle a reply to this node's request for a vote or a pre-vote (rules 3 and 4)."""
+        """Count a granted vote or pre-vote, if it answers this node's latest request and the election is still open."""
         self.see_term(message.term)
         is_current = _Ballot(message.pre, message.asked) == self._ballot
         if message.granted and is_current and not self._state.is_leader:
@@ -281,22 +298,43 @@ class Elections:
     # -- voting -----------------------------------------------------------------------------------------------------
 
     def on_request_vote(self, peer: Peer, message: RequestVote) -> None:
-        """Answer a candidate (figure 2, RequestVote)."""
-        state = self._state
-        asked = message.term + 1 if message.pre else message.term
-        if not message.transfer and (self.leader_is_alive() or self.abstains):
-            granted = False  # rules 5 and 7; don't adopt the candidate's term
+        """Answer a candidate's request for a vote or a pre-vote (figure 2, RequestVote). The answer is sent once this
+        node's term and vote are on disk."""
+        asked = message.term + 1 if message.pre else message.term  # the term that the candidate wants to lead
+        if self._ignores_candidate(message):
+            granted = False
         elif message.pre:
-            granted = self._may_vote(peer, message, asked)
-            if granted and self._hurried:
-                self._restart_timer()  # two simultaneous candidates could split the vote
+            granted = self._grant_pre_vote(peer, message, asked)
         else:
-            self.see_term(message.term)
-            granted = self._may_vote(peer, message, asked)
-            if granted:
-                self._become(state.role, state.term, state.leader, voted_for=peer.address)
-                self._restart_timer()
-        self._outbox.send_after_commit(peer, VoteReply(state.term, granted, message.pre, asked))
+            granted = self._grant_vote(peer, message, asked)
+        self._outbox.send_after_commit(peer, VoteReply(self._state.term, granted, message.pre, asked))
+
+    def _ignores_candidate(self, message: RequestVote) -> bool:
+        """Whether to refuse a candidate without even adopting its term, because the leader is alive (rule 5) or this
+        node abstains (rule 7). That doesn't apply if the leader itself has asked for the election."""
+        if message.transfer:
+            return False
+        return self.leader_is_alive() or self.abstains
+
+    def _grant_pre_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
+        """Grant a pre-vote if this node may, which changes neither its term nor its vote. Returns whether it did."""
+        if not self._may_vote(peer, message, asked):
+            return False
+        if self._hurried:
+            # The leader has crashed, so this node is about to stand, too. Wait, or the two could split the vote.
+            self._restart_timer()
+        return True
+
+    def _grant_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
+        """Adopt the candidate's term if it is higher. Then, if this node may, vote for the candidate and restart the
+        election timer. Returns whether it voted."""
+        state = self._state
+        self.see_term(message.term)
+        if not self._may_vote(peer, message, asked):
+            return False
+        self._become(state.role, state.term, state.leader, voted_for=peer.address)  # changes only the vote
+        self._restart_timer()
+        return True
 
     def leader_is_alive(self) -> bool:
         """Whether this node is the leader, or has heard from one within the last election timeout."""
@@ -319,7 +357,7 @@ class Elections:
     def abstains(self) -> bool:
         """Whether this node must not vote or stand for election at the moment (rule 7)."""
         if self.led_at is not None:
-            return False
+            return False  # once it has had a leader, its cluster is known to be alive
         return self.is_held_back or self._state.clock() < self._abstain_until
 
     def _may_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
@@ -327,20 +365,23 @@ class Elections:
         state = self._state
         log = state.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index):
-            return False  # rule 2
+            return False  # the candidate's log is less up to date than this node's (rule 2)
         if message.pre:
             return asked > state.term
         if asked != state.term:
             return False
         if state.voted_for is None:
             return True
-        # A vote may be repeated, except with `discover`: there, the name may have passed to another node since.
-        return state.voted_for == peer.address and state.members.autopilot is None
+        # This node has voted in this term. It may repeat that vote for the same candidate, but not in a cluster that
+        # uses `discover`: there, the candidate's name may have passed to another node since.
+        uses_discover = state.members.autopilot is not None
+        return state.voted_for == peer.address and not uses_discover
 
     def on_timeout_now(self, peer: Peer, message: TimeoutNow) -> None:
         """Start an election, because the leader has asked this node to take over (thesis 3.10)."""
         state = self._state
-        if message.term == state.term and peer.address == state.leader and state.address in state.members.voters:
+        is_from_current_leader = message.term == state.term and peer.address == state.leader
+        if is_from_current_leader and state.address in state.members.voters:
             self._become_candidate(transfer=True)
 
 
@@ -367,7 +408,7 @@ def empty_acknowledgement(state: RaftState, now: float, disk_full: bool) -> Appe
 
 
 class KeepAlive:
-    """The signs of life of a busy node."""
+    """Prevents elections while this node's thread is busy with one long piece of work, and reads no messages."""
 
     def __init__(self, state: RaftState, outbox: Outbox, elections: Elections) -> None:
         self._state = state
@@ -378,20 +419,24 @@ class KeepAlive:
         """When the current step first reported long work. The node resets this at the start of each step."""
 
     def __call__(self) -> None:
-        """Called again and again during long work. Starts this node's own timeouts over if the work has lasted long
-        (rule 2), and sends a sign of life every half heartbeat (rule 1)."""
-        state = self._state
-        now = state.clock()
-        if now < self.busy_since:  # this is the first call in this step
+        """Called again and again during long work. Keeps this node from timing out on the others, and the others from
+        timing out on it."""
+        now = self._state.clock()
+        self._excuse_silence(now)
+        if self._may_send(now):
+            self._due = now + self._state.options.heartbeat / 2
+            self._send_sign_of_life(now)
+
+    def _excuse_silence(self, now: float) -> None:
+        """Start this node's timeouts over if the current step has been busy for half an election timeout (rule 2)."""
+        if now < self.busy_since:  # each step begins with `busy_since` at infinity, so this is its first call
             self.busy_since = now
-        if now - self.busy_since >= state.options.election_timeout / 2:
+        if now - self.busy_since >= self._state.options.election_timeout / 2:
             self._elections.on_busy()
-        if now < self._due:
-            return
-        if state.store.member.pending:
-            return  # no message may carry a term that is not on disk
-        self._due = now + state.options.heartbeat / 2
-        self._send_sign_of_life(now)
+
+    def _may_send(self, now: float) -> bool:
+        """Whether the next sign of life is due, and can be sent. No message may carry a term that is not on disk."""
+        return now >= self._due and not self._state.store.member.pending
 
     def _send_sign_of_life(self, now: float) -> None:
         """A leader announces itself to all peers. A follower sends its leader an empty acknowledgement."""
@@ -400,7 +445,8 @@ class KeepAlive:
             for peer in list(state.peers.values()):
                 self._outbox.send(peer, ConfirmLeader(state.term, round=0))  # round 0 confirms no read
         elif leader := state.leading_peer:
-            room = state.store.file.space.room  # as last measured, because `has_room` might use the disk
+            # Use the last measurement, if any. A new one would use the disk in the middle of the long work.
+            room = state.store.file.space.room
             disk_full = room is not None and room <= 0
             self._outbox.send(leader, empty_acknowledgement(state, now, disk_full))
 
@@ -430,18 +476,22 @@ class LeaderDeath:
         self._closed: tuple[str, int] | None = None  # (address, term) of the leader that closed its connection
 
     def on_closed(self, peer: Peer, may_hold_lease: bool) -> None:
-        """Called when a peer has closed its connection. `may_hold_lease` says whether the peer may serve reads under a
-        lease."""
+        """Called when a peer has closed its connection. If it is the leader, try to connect to it, so that `on_refused`
+        is called if its process has ended.
+
+        A leader that may serve reads under a lease is exempt: its lease relies on the full election timeout (rule 3).
+        """
         state = self._state
-        if peer.address == state.leader and not may_hold_lease:  # rule 3
+        if peer.address == state.leader and not may_hold_lease:
             self._closed = (peer.address, state.term)
             self._network.probe(peer.node)
 
     def on_refused(self, peer: Peer) -> None:
-        """Called when a peer has closed its connection and no process listens at its address any more."""
+        """Called when no process listens at a peer's address any more. If the peer is the leader, has closed its
+        connection in this term, and has not connected again, tell `Elections` that it has crashed (rules 1 and 4)."""
         state = self._state
         has_closed_in_this_term = self._closed == (peer.address, state.term)
-        if peer.address == state.leader and has_closed_in_this_term and not peer.connected:  # rules 1 and 4
+        if peer.address == state.leader and has_closed_in_this_term and not peer.connected:
             self._elections.leader_died()
 
 
@@ -474,7 +524,8 @@ NOTICE_VALID = 5.0
 
 
 class Superseded:
-    """Handles notices that this node's cluster was recovered elsewhere."""
+    """Handles notices that this node's cluster was recovered elsewhere: it had lost its quorum, and one member, the
+    *founder*, began a new cluster from its own disk. The nodes that are left of the old cluster must then stop."""
 
     def __init__(self, state: RaftState, elections: Elections) -> None:
         self._state = state
@@ -483,36 +534,49 @@ class Superseded:
         self._waiting_since = -inf  # since when this node has had a valid notice and no leader (rule 2)
 
     def on_notice(self, notice: SupersedeRequest) -> None:
-        """Handle a notice from the founder of the new cluster.
+        """Handle one of the notices that the founder of the new cluster keeps sending. This node abstains from
+        elections, and stops for good if it still has no leader after `LEADERLESS_TIMEOUTS` election timeouts.
 
         Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises
-        `RemovedError`, or `StorageError` if the note can't be written.
+        `RemovedError`, or `StorageError` if the note in its directory can't be written.
         """
         state = self._state
         now = state.clock()
         led_at = self._elections.led_at
         timeout = state.options.election_timeout
         self._check_founder(notice)
+        self._note_notice(now, led_at)
+        self._elections.abstain(until=now + NOTICE_VALID)  # or the old cluster might elect a leader again (rule 3)
+        has_leader = led_at is not None and now - led_at < timeout
+        if has_leader:  # the old cluster is alive, so the recovery was a mistake (rule 1)
+            text = self._describe_two_clusters(notice)
+            state.log_throttle.log("recoveries", now, text, logging.ERROR)
+            raise ReplidictError(text)
+        has_waited_enough = now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout
+        if has_waited_enough:
+            self._stop(notice)
+        if led_at is None:  # only a node that has had no leader since it started abstains
+            self._elections.step_down(state.term)  # give up any election that it has begun
+
+    def _note_notice(self, now: float, led_at: float | None) -> None:
+        """Record that a notice has arrived. The wait for a leader starts over if the previous notice has expired, or if
+        this node has had a leader since the wait began."""
         last_notice_has_expired = now - self._notified_at >= NOTICE_VALID
         has_had_leader = led_at is not None and led_at >= self._waiting_since
         if last_notice_has_expired or has_had_leader:
             self._waiting_since = now
         self._notified_at = now
-        self._elections.abstain(until=now + NOTICE_VALID)  # rule 3
-        has_leader = led_at is not None and now - led_at < timeout
-        if has_leader:  # rule 1
-            text = self._describe_two_clusters(notice)
-            state.log_throttle.log("recoveries", now, text, logging.ERROR)
-            raise ReplidictError(text)
-        if now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout:  # rule 2
-            note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
-            raise RemovedError(
-                f"{state.own_address} was left behind: it has stopped, and must not be opened any more. {note}"
-            )
-        if led_at is None:
-            self._elections.step_down(state.term)  # ignore votes that are still in flight
+
+    def _stop(self, notice: SupersedeRequest) -> NoReturn:
+        """Leave a note that keeps this node from being started again, and raise `RemovedError` (rule 2)."""
+        state = self._state
+        note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
+        raise RemovedError(
+            f"{state.own_address} was left behind: it has stopped, and must not be opened any more. {note}"
+        )
 
     def _describe_two_clusters(self, notice: SupersedeRequest) -> str:
+        """Return the error for an operator who has recovered a cluster that was still alive."""
         state = self._state
         return (
             f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
@@ -524,10 +588,12 @@ class Superseded:
         )
 
     def _check_founder(self, notice: SupersedeRequest) -> None:
-        """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
+        """Raise `ReplidictError` unless the founder was a member of this node's cluster (rule 5). A founder that this
+        node doesn't know is believed if it had a newer configuration, because it may have joined in that one."""
         state = self._state
         address = state.configurations.name_of(notice.node_id) or state.members.named(notice.address)
-        is_member = address in state.members.all and state.node_id_of(address) in (None, notice.node_id)
+        known_id = state.node_id_of(address)
+        is_member = address in state.members.all and (known_id is None or known_id == notice.node_id)
         knows_newer_members = notice.index > state.members.index
         is_same_cluster = notice.cluster_id == state.store.member.identity.cluster_id
         is_trusted = is_same_cluster and (is_member or knows_newer_members)

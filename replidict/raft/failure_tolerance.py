@@ -35,24 +35,34 @@ class FailureTolerance:
         self._has_room = True
 
     def tick(self) -> None:
-        """Leader: count again, a few times per heartbeat at most."""
+        """Leader: update `RaftState.failure_tolerance`, which is sent to the followers, at most twice per heartbeat."""
         state = self._state
         now = state.clock()
         if not state.is_leader:
             return
-        if self._term != state.term:  # this node has just become the leader
-            self._term = state.term
-            self._required_next = max(state.commit_index, 1)
-            self._noted_at = -inf
-            self._counted_at = -inf
-        if now - self._noted_at >= state.options.election_timeout:  # raise the bar for keeping up
-            self._required = self._required_next
-            self._required_next = state.commit_index
-            self._noted_at = now
+        if self._term != state.term:
+            self._begin_term()
+        self._raise_required_index(now)
         if now - self._counted_at >= state.options.heartbeat / 2:
             self._counted_at = now
             self._has_room = state.store.has_room()
             state.failure_tolerance = self.current()
+
+    def _begin_term(self) -> None:
+        """Start afresh, because this node has just become the leader."""
+        self._term = self._state.term
+        self._required_next = max(self._state.commit_index, 1)  # a voter must have acknowledged at least one entry
+        self._noted_at = -inf
+        self._counted_at = -inf
+
+    def _raise_required_index(self, now: float) -> None:
+        """Once per election timeout, raise the index that a healthy voter must have stored. It becomes the commit index
+        that was noted the last time, so that the voters have had at least one election timeout to reach it."""
+        state = self._state
+        if now - self._noted_at >= state.options.election_timeout:
+            self._required = self._required_next
+            self._required_next = state.commit_index
+            self._noted_at = now
 
     def current(self) -> int:
         """Return how many more voters can be lost, as far as this node knows (rule 1). Thread-safe."""
@@ -69,7 +79,8 @@ class FailureTolerance:
         return tolerated(state.members.voters, healthy, self._links.down())
 
     def _as_reported(self) -> int:
-        """Follower: return the leader's count, or less if the leader has reported a lost connection since."""
+        """Follower: return the leader's count, or less if the leader has reported a lost connection since. Returns 0
+        if this node has no connection to a leader."""
         state = self._state
         leader = state.leading_peer
         counted = state.failure_tolerance
@@ -81,7 +92,7 @@ class FailureTolerance:
         connected = {leader.address, *report.links}
         at_most = tolerated(state.members.voters, connected, self._links.down())
         if counted is None:
-            return at_most
+            return at_most  # the leader has sent no count
         return min(counted, at_most)
 
     def _is_healthy(self, peer: Peer) -> bool:
@@ -97,16 +108,17 @@ class FailureTolerance:
 
 
 def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Collection[str]]) -> int:
-    """Return how many of the healthy voters can be lost, whichever they are (rule 3). `down` has the members to which
-    each member has no connection."""
-    up = voters & healthy
+    """Return how many of the healthy voters can be lost, whichever they are, so that one of the rest is still connected
+    to a majority and could lead (rule 3). `down` maps each member to the members to which it has no connection."""
+    healthy_voters = voters & healthy
     majority = len(voters) // 2 + 1
     reaches = []  # how many healthy voters each one is connected to, including itself
-    for voter in up:
-        reachable = up.difference(down.get(voter, ()))
+    for voter in healthy_voters:
+        reachable = healthy_voters.difference(down.get(voter, ()))
         reaches.append(len(reachable))
     reaches.sort(reverse=True)
-    # At worst, the best connected voters are lost first. The next one must then reach a majority without them.
+    # At worst, the best connected voters are lost first. After `lost` of them, the best one left is `reaches[lost]`,
+    # and each voter that was lost may be one of those that it reached.
     most_lost = 0
     for lost, reach in enumerate(reaches):
         if reach - lost >= majority:

@@ -79,6 +79,9 @@ GIL_WAITS = 3
 MARGIN = 0.005
 """A node is clearly slower than another if its delay is twice as long, plus this many seconds."""
 
+HEADROOM = 1.5
+"""A voter takes over for its priority only if it would not be clearly slower even with this many times its delay."""
+
 BACKLOG = 1000
 """A follower that has more than this many committed entries left to apply is not up to date."""
 
@@ -115,7 +118,10 @@ def is_clearly_slower(delay: float, other: float) -> bool:
 
 
 def _candidates(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
-    """Leave out the tie-breakers (priority 0), unless there is nobody else and the leader is one, too."""
+    """Return the voters that may take over from a leader with the fitness `own`.
+
+    A tie-breaker (priority 0) should not lead. So it is a candidate only if the leader and all others are tie-breakers.
+    """
     regular = {address: each for address, each in others.items() if each.priority != 0}
     if not regular and own.priority == 0:
         return others
@@ -123,14 +129,21 @@ def _candidates(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fit
 
 
 def _fittest(candidates: Mapping[str, Fitness]) -> str:
-    """Return the address with the highest priority among the fast candidates. Of several, return the fastest."""
+    """Return the address of the best candidate. Those that are clearly slower than the fastest one are out. Among the
+    rest, the highest priority wins, then the shortest delay, then the lowest address."""
+
+    def rank(address: str) -> tuple[int, float]:
+        fitness = candidates[address]
+        return fitness.priority, -fitness.delay
+
     shortest = min(each.delay for each in candidates.values())
     fast = [address for address, each in candidates.items() if not is_clearly_slower(each.delay, shortest)]
-    return max(sorted(fast), key=lambda address: (candidates[address].priority, -candidates[address].delay))
+    return max(sorted(fast), key=rank)
 
 
 def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
-    """Return which voter would be a better leader at this moment, and why. None if there is none."""
+    """Return which of the `others` would be a better leader than this node at this moment, and why. None if there is
+    none. Only the fittest of the voters that are connected to the most members is compared with this node."""
     candidates = _candidates(own, others)
     if not candidates:
         return None
@@ -144,8 +157,9 @@ def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
         return Choice(address, Reason.REACH)
     if is_clearly_slower(own.delay, best.delay):
         return Choice(address, Reason.SLOW)
-    # Leave a gap to "clearly slower", or the next leader might hand over again at once.
-    if best.priority > own.priority and not is_clearly_slower(1.5 * best.delay, own.delay):
+    # A successor that is almost too slow might hand leadership back at once. So it must have some speed to spare.
+    is_fast_enough = not is_clearly_slower(HEADROOM * best.delay, own.delay)
+    if best.priority > own.priority and is_fast_enough:
         return Choice(address, Reason.PRIORITY)
     return None
 
@@ -174,7 +188,9 @@ class RecentCommits:
         seconds = ended - began
         self._seconds.append(seconds)
         self._sizes.append((size, entries))
-        self._time_share = self._time_share * exp((self.last_at - ended) / STEADY) + seconds / STEADY
+        # An exponential moving average: the earlier commits count for less, the more time has passed since the last.
+        decay = exp((self.last_at - ended) / STEADY)
+        self._time_share = self._time_share * decay + seconds / STEADY
         self.last_at = ended
 
     @property
@@ -194,15 +210,19 @@ class RecentCommits:
 
     @property
     def batching(self) -> float:
-        """How many times as long as a follower's these commits may take on an equally fast disk.
+        """The factor by which these commits may be slow only because they are large. It is at least 1.
 
-        An overloaded leader writes more at once than its followers, and so would its successor. So this is the number
-        of small commits into which a follower might split the largest one. It never splits an entry.
+        An overloaded leader writes many entries in one commit, while a follower writes them in several small ones. To
+        compare their disks fairly, divide the time of the leader's commit by this factor: the number of small commits
+        into which a follower might split the largest one.
         """
-        if self._time_share > DISK_BOUND:  # the commits are large because the disk is slow
-            return 1
-        parts = max(min(size / SMALL_COMMIT, entries) for size, entries in self._sizes)
-        return max(parts, 1)
+        if self._time_share > DISK_BOUND:
+            return 1  # the commits are large because the disk is slow, so their size is no excuse
+        most_parts = 1.0
+        for size, entries in self._sizes:
+            parts = min(size / SMALL_COMMIT, entries)  # an entry is never split
+            most_parts = max(most_parts, parts)
+        return most_parts
 
 
 class HandoverJudge:
@@ -217,26 +237,36 @@ class HandoverJudge:
     def decide(
         self, now: float, own: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str], gil_wait: float
     ) -> Choice | None:
-        """Return the transfer to begin now, if any. `others` are the voters that may be chosen, and `better_linked`
-        those that have proved to have faster links. Call this every `CHECK_EVERY` seconds."""
-        may_begin = now >= self._retry_at
+        """Return the transfer to begin now, or None. Call this every `CHECK_EVERY` seconds.
+
+        `own` is the leader's fitness, and `gil_wait` how long it waits for the GIL. `others` are the voters that may be
+        chosen, and `better_linked` those that have proved to have faster links.
+        """
+        may_begin = now >= self._retry_at  # after a transfer that failed, the next one has to wait
         choice = _choose_for_links(own, others, better_linked)
         if choice is not None and may_begin:
             return choice  # `SlowLinks` has already waited for this reason to last
-        choice = choose(own, others)
-        if choice is None:
-            self.forget_reason()
-            return None
-        self._note_reason(choice.reason, now)
-        is_steady = now >= self._steady_at
-        if not (is_steady and may_begin):
+        choice = self._steady_choice(now, own, others)
+        if choice is None or not may_begin:
             return None
         if choice.reason is not Reason.SLOW:
             return choice
         why = self._why_slow(others[choice.address], gil_wait)
         if why is None:
-            return None
+            return None  # a closer look has not confirmed that this node is slow
         return choice._replace(details=why)
+
+    def _steady_choice(self, now: float, own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
+        """Look for a better leader, and keep track of how long the reason for it has held. Returns the choice once that
+        is long enough (rule 3), and None until then."""
+        choice = choose(own, others)
+        if choice is None:
+            self.forget_reason()
+            return None
+        self._note_reason(choice.reason, now)
+        if now < self._steady_at:
+            return None
+        return choice
 
     def _note_reason(self, reason: Reason, now: float) -> None:
         """If the reason differs from that of the last check, set the time until which it must hold (rule 3)."""
@@ -244,17 +274,22 @@ class HandoverJudge:
             return
         self._reason = reason
         if reason is Reason.TIE_BREAKER:
-            self._steady_at = now
+            self._steady_at = now  # a node with priority 0 should not lead at all
         else:
             self._steady_at = now + STEADY
 
     def _why_slow(self, other: Fitness, gil_wait: float) -> str | None:
-        """Return what makes this node slower than another, or None if only old or large commits say so (rule 3)."""
+        """Return, for the log, what makes this node slower than `other`: the GIL or its disk.
+
+        Returns None if the disk may not be slow after all, because the commits that took long are old, or were merely
+        large (rule 3).
+        """
         commits = self._commits
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if commits.median <= GIL_WAITS * gil_wait:
             return f"other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
-        if commits.last_at < self._steady_at:
+        has_fresh_measurement = commits.last_at >= self._steady_at
+        if not has_fresh_measurement:
             return None  # the disk may have recovered since the last commit
         seconds_per_small_commit = commits.latest / commits.batching
         if is_clearly_slower(seconds_per_small_commit, other.delay):
@@ -313,53 +348,79 @@ class Handover:
             self._state.fitness = msgspec.structs.replace(fitness, willing=False)
 
     def tick(self) -> None:
-        """Do what is due. Call this before `LeadershipTransfer.tick`, which forgets a transfer that has ended."""
-        state = self._state
-        now = state.clock()
+        """Notice if this node has stopped leading, and check its fitness every `CHECK_EVERY` seconds.
+
+        Call this before `LeadershipTransfer.tick`, which forgets a transfer that has ended.
+        """
+        now = self._state.clock()
+        self._notice_role_change(now)
+        if now >= self._check_at:
+            self._check(now)
+
+    def _notice_role_change(self, now: float) -> None:
+        """If this node has stopped leading, tell a handover from a loss: it has handed over if a transfer was open."""
+        is_leader = self._state.is_leader
         is_transferring = self._transfer.target is not None
         if not is_transferring:
             self._begun_for = None
-        if not state.is_leader:
+        if not is_leader:
             if is_transferring:
                 self._on_handed_over(now)
             elif self._was_leader:
                 self._on_lost(now)
-        self._was_leader = state.is_leader
-        if now >= self._check_at:
-            self._check(now)
+        self._was_leader = is_leader
 
     def _check(self, now: float) -> None:
+        """Publish this node's fitness. On a leader that is free to hand over, also look for a better leader."""
         state = self._state
         self._check_at = now + CHECK_EVERY
+        if now >= self._rest_until + FORGET_AFTER:
+            self._handovers = 0  # none of them is recent any more
         own = self._fitness(now)
         state.fitness = own
-        if state.is_leader and state.peers and state.committed_in_term and self._transfer.target is None:
+        if self._may_hand_over():
             self._consider_transfer(own, now)
         else:
             self._judge.forget_reason()
         self._previous_commit_index = state.commit_index
 
+    def _may_hand_over(self) -> bool:
+        """Whether this node leads other members, has committed an entry in its term, and has no transfer open."""
+        state = self._state
+        if not state.is_leader or not state.peers:
+            return False
+        return state.committed_in_term and self._transfer.target is None
+
     def _on_handed_over(self, now: float) -> None:
-        """Begin a rest, unless the transfer was made for a priority (rule 4)."""
-        self._check_at = -inf
+        """Note that a transfer has succeeded. Unless it was made for a priority, this node now rests."""
+        self._check_at = -inf  # publish the new fitness at once
         self._judge.on_handed_over()
-        if self._begun_for in _PRIORITIES:
-            return
+        if self._begun_for not in _PRIORITIES:
+            self._begin_rest(now)
+
+    def _begin_rest(self, now: float) -> None:
+        """Refuse to take over for `REST` seconds, doubled for each recent handover that any member knows (rule 4)."""
         counts = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
         earlier_handovers = max([self._handovers, *counts])
         doublings = min(earlier_handovers, MOST_DOUBLINGS)
-        self._handovers = doublings + 1
+        self._handovers = doublings + 1  # including this one
         self._rest_until = now + REST * 2**doublings
 
     def _on_lost(self, now: float) -> None:
-        """Count a loss of leadership. From the second recent one on, lower the priority for a while (rule 5)."""
-        if now >= self._demoted_until + FORGET_AFTER:
+        """Count a loss of leadership that was no handover.
+
+        From the second recent loss on, this node's priority counts as at most 1 for a while, so that it doesn't keep
+        winning leadership back and losing it again. That time doubles with each further loss (rule 5).
+        """
+        earlier_losses_are_old = now >= self._demoted_until + FORGET_AFTER
+        if earlier_losses_are_old:
             self._losses = 0
         self._losses += 1
         if self._losses == 1:
             self._demoted_until = now  # no demotion, but `FORGET_AFTER` counts from now
             return
-        doublings = min(self._losses - 2, MOST_DOUBLINGS)
+        earlier_demotions = self._losses - 2  # the first demotion follows the second loss
+        doublings = min(earlier_demotions, MOST_DOUBLINGS)
         seconds = REST * 2**doublings
         self._demoted_until = now + seconds
         if self.priority > 1:
@@ -369,9 +430,8 @@ class Handover:
             )  # fmt: skip
 
     def _fitness(self, now: float) -> Fitness:
+        """Return how well this node could lead at the moment."""
         state = self._state
-        if now >= self._rest_until + FORGET_AFTER:
-            self._handovers = 0
         is_demoted = now < self._demoted_until
         is_resting = now < self._rest_until
         is_behind = state.commit_index - state.last_applied > BACKLOG
@@ -384,7 +444,7 @@ class Handover:
         )
 
     def _consider_transfer(self, own: Fitness, now: float) -> None:
-        """Leader: ask the judge, and begin the transfer that it decides on."""
+        """Leader: check the links, ask the judge whether another voter should lead, and if so, begin the transfer."""
         better_linked = self._slow_links.check(now)
         others = {
             peer.address: peer.fitness
@@ -396,12 +456,15 @@ class Handover:
             return
         if choice.reason is Reason.SLOW_LINKS:
             waited = self._slow_links.majority_wait
-            self._begin(choice._replace(details=f"a majority takes {waited:.2f} s to answer"), now)
+            details = f"a majority takes {waited:.2f} s to answer"
+            self._begin(choice._replace(details=details), now)
+            # The transfer's own messages cross the slow links, too, so the usual deadline would be too short.
             self._transfer.extend(min(TRANSFER_TRIPS * waited, RETRY_AFTER))
         else:
             self._begin(choice, now)
 
     def _begin(self, choice: Choice, now: float) -> None:
+        """Begin the transfer and log why, unless the chosen voter is no longer connected."""
         address, reason, details = choice
         if not self._transfer.begin(address):
             return
@@ -415,17 +478,17 @@ class Handover:
         )
 
     def _may_be_chosen(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:
-        """Whether a peer is fit to lead (rules 1 and 6)."""
+        """Whether a peer is fit to take over from this leader (rules 1 and 6). `fitness` is the peer's."""
         state = self._state
-        leads_as_tie_breaker = own.priority == 0
-        return (
-            fitness.willing
-            and fitness.links >= own.links
-            and peer.address in state.members.voters
-            and peer.connected
-            and peer.heard_at > now - state.options.election_timeout
-            and peer.progress.match_index >= self._previous_commit_index
-            and not peer.disk_full
-            and (leads_as_tie_breaker or not self._slow_links.is_late(peer))
-            and peer.address not in self._digest_comparison.differing
-        )
+        if peer.address not in state.members.voters or not fitness.willing:
+            return False
+        answers = peer.connected and peer.heard_at > now - state.options.election_timeout
+        keeps_up = peer.progress.match_index >= self._previous_commit_index
+        may_have_diverged = peer.address in self._digest_comparison.differing
+        if not answers or not keeps_up or peer.disk_full or may_have_diverged:
+            return False
+        if fitness.links < own.links:
+            return False  # it is connected to fewer members than this node
+        if own.priority == 0:
+            return True  # even a voter on a slow link is a better leader than a tie-breaker
+        return not self._slow_links.is_late(peer)

@@ -126,10 +126,11 @@ class InstallSnapshot:
         """Start sending the current snapshot to a peer that needs discarded entries. If there is no snapshot, or it is
         too old, start creating a new one instead. A later call will send it."""
         current = self._current
+        # A snapshot is of no use once the log no longer has the entries that follow it.
         if current is None or current.index < self._state.log.start.index:
             self._make()
             return
-        peer.progress.snapshot_sending = _name(current)
+        peer.progress.snapshot_sending = _id_of(current)
         peer.progress.snapshot_offset = 0
         peer.progress.snapshot_acked = 0
         self._send_pieces(peer)
@@ -140,11 +141,12 @@ class InstallSnapshot:
             return
         self._drop_current()
         store = self._state.store
-        store.wanted_after[SNAPSHOT] = store.applied.index
-        expected_size = store.file.used_bytes() // 2
+        store.wanted_after[SNAPSHOT] = store.applied.index  # keep the entries that will follow the snapshot (rule 2)
+        expected_size = store.file.used_bytes() // 2  # a rough guess: the database also contains the log
         store.measure(expected_size)  # deletes old history if the disk is tight
         target = self._directory / OUTGOING
         self._began = self._state.clock()
+        # Check the rows only if a follower has discarded the previous snapshot (rule 6).
         create = partial(snapshot.create, checked=self._suspect)
         self._making = self._background.submit(create, store.file.uri, target)
 
@@ -155,59 +157,70 @@ class InstallSnapshot:
         return any(stage is not None for stage in stages)
 
     def tick(self) -> None:
-        """Process snapshots that were created or checked in the background. A leader deletes its snapshot when no
-        follower needs it any more."""
-        state = self._state
-        if self._making is not None and self._making.done():
-            made = self._making
+        """Continue the work on the snapshots that this node sends or receives."""
+        self._tick_outgoing()
+        self._tick_incoming()
+
+    def _tick_outgoing(self) -> None:
+        """Leader: pick up a snapshot that was created in the background, and delete it once no follower needs it."""
+        made = self._making
+        if made is not None and made.done():
             self._making = None
-            self._take(made)
-        if self._current is not None:
-            if self._wanted():
-                self._limit_kept_log(self._current)
-            else:
-                self._drop_current()
+            self._on_made(made)
+        if self._current is None:
+            return
+        if self._is_still_needed():
+            self._limit_kept_log(self._current)
+        else:
+            self._drop_current()
+
+    def _tick_incoming(self) -> None:
+        """Follower: install a snapshot whose check has ended. If receiving one has failed, ask again after a pause."""
         incoming = self._incoming
-        if incoming is not None and incoming.checking is not None and incoming.checking.done():
+        if incoming is not None and incoming.is_checked:
             self._incoming = None
             self._install(incoming)
-        if self._postponed is not None and state.clock() >= self._retry_at:
+        if self._postponed is not None and self._state.clock() >= self._retry_at:
             peer, message = self._postponed
             self._postponed = None
-            self._answer(peer, message)
+            self._answer(peer, message, offset=0)
 
     def _limit_kept_log(self, current: Snapshot) -> None:
         """Stop keeping the entries after the snapshot if they have grown too large, or the disk is full (rule 2)."""
         store = self._state.store
         if SNAPSHOT not in store.wanted_after:
-            return
-        if store.log.bytes > log.LOG_RETAIN_BYTES + CATCH_UP * current.size:
+            return  # it has already stopped keeping them
+        most_bytes = log.LOG_RETAIN_BYTES + CATCH_UP * current.size
+        if store.log.bytes > most_bytes:
             del store.wanted_after[SNAPSHOT]
         elif not store.has_room():
             del store.wanted_after[SNAPSHOT]
-            store.tidy()
+            store.tidy()  # free their space at once
 
-    def _take(self, made: Call[Snapshot]) -> None:
-        """Make the snapshot that was just created the current one, and open its file."""
+    def _on_made(self, made: Call[Snapshot]) -> None:
+        """Make the snapshot that was just created the current one: open its file, and keep the log entries after it. If
+        creating it has failed, retry later. Raises `StorageError` if this node's own database is damaged."""
         try:
             self._current = made.result()
-            self._checked = self._suspect
+            self._checked = self._suspect  # `_make` had the rows checked only if they were suspect
             self._suspect = False
             self._state.store.wanted_after[SNAPSHOT] = self._current.index
             self._file = self._current.path.open("rb")
         except StorageError:
-            raise  # this node's own database is damaged
-        except Exception as error:  # noqa: BLE001 -- rule 5
+            raise
+        except Exception as error:  # noqa: BLE001 -- no other failure is a reason to stop the node (rule 5)
             self._failed(error)
 
     def _failed(self, error: Exception) -> None:
-        """Log that a snapshot can't be created or read, and schedule a retry (rule 5)."""
+        """Give up a snapshot that can't be created or read: delete it, stop sending it, and log which followers are
+        waiting. After `RETRY_PAUSE`, the next one may be created (rule 5)."""
         state = self._state
         self._drop_current()
         for peer in state.peers.values():
             peer.progress.snapshot_sending = None
         self._retry_at = state.clock() + RETRY_PAUSE
-        waiting = [peer.address for peer in state.peers.values() if peer.progress.next_index <= state.log.start.index]
+        last_discarded = state.log.start.index
+        waiting = [peer.address for peer in state.peers.values() if peer.progress.next_index <= last_discarded]
         who = ", ".join(sorted(waiting)) or "a follower"
         state.warn(
             "snapshots",
@@ -216,23 +229,25 @@ class InstallSnapshot:
             logging.ERROR,
         )
 
-    def _wanted(self) -> bool:
+    def _is_still_needed(self) -> bool:
         """Whether a follower still needs the snapshot, or the entries after it (rule 2)."""
         state = self._state
         if not state.is_leader:
             return False
         for peer in state.peers.values():
-            is_behind = peer.progress.snapshot_sending is not None or peer.progress.next_index <= state.commit_index
-            if is_behind and not self._has_given_up_on(peer):
+            is_receiving = peer.progress.snapshot_sending is not None
+            lacks_entries = peer.progress.next_index <= state.commit_index
+            if (is_receiving or lacks_entries) and not self._has_given_up_on(peer):
                 return True
         return False
 
     def _has_given_up_on(self, peer: Peer) -> bool:
-        """Whether a peer has been disconnected for too long. It may just be busy installing the snapshot, so it gets
-        at least as much time as creating and sending the snapshot took."""
+        """Whether a peer has been disconnected for so long that the snapshot is no longer kept for it."""
         if peer.connected:
             return False
         state = self._state
+        # The peer may just be busy installing the snapshot. So it gets at least as much time as had passed, when it
+        # last answered, since the leader began to create the snapshot.
         time_to_send = peer.heard_at - self._began
         patience = max(GIVE_UP_AFTER * state.options.election_timeout, time_to_send)
         return state.clock() - peer.heard_at > patience
@@ -260,11 +275,12 @@ class InstallSnapshot:
             self._send_pieces(peer)
 
     def _send_pieces(self, peer: Peer) -> None:
-        """Send a peer the next pieces of the snapshot, as far as its window allows (rule 1)."""
+        """Send a peer the next pieces of the snapshot, until `WINDOW_PIECES` are unacknowledged or its send queue is
+        full. If the file can't be read, the snapshot is given up."""
         current = self._current
         file = self._file
         progress = peer.progress
-        if current is None or file is None or progress.snapshot_sending != _name(current):
+        if current is None or file is None or progress.snapshot_sending != _id_of(current):
             progress.snapshot_sending = None  # the snapshot that it was getting has been dropped
             return
         window_end = min(progress.snapshot_acked + WINDOW_PIECES * PIECE_BYTES, current.size)
@@ -278,7 +294,7 @@ class InstallSnapshot:
                 term=self._state.term,
                 last_index=current.index,
                 last_term=current.term,
-                snapshot_id=_name(current),
+                snapshot_id=_id_of(current),
                 total_bytes=current.size,
                 sha256=current.sha256,
                 offset=progress.snapshot_offset,
@@ -289,53 +305,74 @@ class InstallSnapshot:
             progress.snapshot_offset += len(data)
 
     def on_snapshot_reply(self, peer: Peer, message: SnapshotReply) -> None:
-        """Leader: handle a reply saying that the follower has stored a piece, is missing an earlier one, or has
-        installed the snapshot."""
+        """Leader: handle a follower's reply, which says that it has installed the snapshot, or at which offset to
+        continue."""
         state = self._state
         self._elections.see_term(message.term)
         if not state.is_leader or message.term != state.term:
             return
         peer.heard_at = state.clock()
-        progress = peer.progress
-        if message.snapshot_id != progress.snapshot_sending:
-            return
+        if message.snapshot_id != peer.progress.snapshot_sending:
+            return  # the reply is about an earlier snapshot
         if message.installed:
-            if message.last_index > state.log.last_index:
-                return  # this leader can't have sent that snapshot
-            progress.snapshot_sending = None
-            progress.acknowledged(message.last_index)
-            progress.probe(progress.match_index + 1)
+            self._on_installed(peer, message.last_index)
+        else:
+            self._continue_at(peer, message.offset)
+
+    def _on_installed(self, peer: Peer, last_index: int) -> None:
+        """Go back to sending log entries to a peer that has installed the snapshot of entry `last_index`."""
+        if last_index > self._state.log.last_index:
+            return  # this leader can't have sent that snapshot
+        progress = peer.progress
+        progress.snapshot_sending = None
+        progress.acknowledged(last_index)
+        progress.probe(progress.match_index + 1)
+
+    def _continue_at(self, peer: Peer, offset: int) -> None:
+        """Send more pieces to a peer that has the first `offset` bytes of the snapshot. If it has discarded the whole
+        file as damaged, the snapshot may be replaced instead."""
+        progress = peer.progress
+        starts_over = offset == 0
+        if starts_over and self._should_replace_snapshot(peer):
+            self._replace_suspect_snapshot()
             return
-        starts_over = message.offset == 0
-        if starts_over and self._replace_discarded(peer):
-            return
-        if starts_over or message.offset < progress.snapshot_acked:
-            progress.snapshot_offset = message.offset  # go back to where the follower asks to continue
-        progress.snapshot_acked = message.offset
+        has_lost_pieces = starts_over or offset < progress.snapshot_acked
+        if has_lost_pieces:
+            progress.snapshot_offset = offset
+        progress.snapshot_acked = offset
         self._send_pieces(peer)
 
-    def _replace_discarded(self, peer: Peer) -> bool:
-        """Called when a peer asks for the snapshot from its beginning. If the peer has discarded the whole file, drop
-        the snapshot, so that the next one is checked (rule 6). Returns whether it was dropped."""
+    def _should_replace_snapshot(self, peer: Peer) -> bool:
+        """Whether to suspect the snapshot itself, now that a peer asks for it from its beginning (rule 6). If the peer
+        was sent the whole file, it has probably found damage, which may come from this node's database."""
         current = self._current
-        if current is None or peer.progress.snapshot_sending != _name(current):
-            return False
+        if current is None or peer.progress.snapshot_sending != _id_of(current):
+            return False  # the snapshot that it was getting has been dropped already
         if peer.progress.snapshot_offset < current.size:
             return False  # the peer never had the whole file, so it has not checked it
-        receivers = [each for each in self._state.peers.values() if each.progress.snapshot_sending is not None]
-        if self._checked and len(receivers) > 1:
-            return False  # one follower with a bad disk must not make the others start over again and again
+        if not self._checked:
+            return True
+        # This node has checked the snapshot, so the fault is probably the peer's. One follower with a bad disk must not
+        # make the others start over again and again.
+        others_are_receiving = len(self._receivers()) > 1
+        return not others_are_receiving
+
+    def _replace_suspect_snapshot(self) -> None:
+        """Delete the snapshot and stop sending it. The next `offer` creates a new one, and checks its rows."""
         self._suspect = True
         self._drop_current()
-        for each in receivers:
-            each.progress.snapshot_sending = None
-        return True
+        for peer in self._receivers():
+            peer.progress.snapshot_sending = None
+
+    def _receivers(self) -> list[Peer]:
+        """Return the peers to which a snapshot is being sent."""
+        return [peer for peer in self._state.peers.values() if peer.progress.snapshot_sending is not None]
 
     # -- follower ---------------------------------------------------------------------------------------------------
 
     @property
     def received(self) -> tuple[int, int] | None:
-        """How many bytes of a snapshot have arrived and how many it has, or None if there is none. Thread-safe."""
+        """The bytes that have arrived and the total bytes of the incoming snapshot, if there is one. Thread-safe."""
         incoming = self._incoming
         if incoming is None:
             return None
@@ -345,28 +382,30 @@ class InstallSnapshot:
         """Follower: handle a piece of a snapshot (figure 13, InstallSnapshot)."""
         state = self._state
         if message.term < state.term:
-            self._answer(peer, message)
+            self._answer(peer, message)  # the term in the answer makes the old leader step down
             return
         self._elections.follow(peer, message.term)
         if self._already_in_log(message.last_index, message.last_term):
             self._answer(peer, message, installed=True)
         elif self._postponed is not None:
-            self._postponed = peer, message
+            # This node is pausing after an I/O error. Drop the piece, and answer it when the pause is over.
+            self._postponed = (peer, message)
         else:
             try:
-                self._take_piece(peer, message)
+                self._store_piece(peer, message)
             except OSError as error:
                 self._postpone(peer, message, error)
 
-    def _take_piece(self, peer: Peer, message: SnapshotPiece) -> None:
-        """Write a piece to the file if it is the next one. Raises `OSError` if there is no space or writing fails."""
+    def _store_piece(self, peer: Peer, message: SnapshotPiece) -> None:
+        """Write a piece to the file if it is the next one, and tell the leader where to continue. After the last piece,
+        start checking the file instead. Raises `OSError` if there is no space or writing fails."""
         incoming = self._incoming
-        if incoming is None or incoming.message.snapshot_id != message.snapshot_id:
+        if incoming is None or incoming.message.snapshot_id != message.snapshot_id:  # the piece is of a new snapshot
             if message.offset != 0:
-                self._answer(peer, message)  # ask for the beginning
+                self._answer(peer, message, offset=0)  # its beginning was missed
                 return
             incoming = self._begin_receiving(peer, message)
-        incoming.peer = peer
+        incoming.peer = peer  # the final answer goes to whoever has sent the latest piece
         if incoming.checking is not None:
             return  # the file is complete; the answer is sent once the snapshot is installed
         if message.offset == incoming.offset:
@@ -377,7 +416,8 @@ class InstallSnapshot:
         self._answer(peer, message, offset=incoming.offset)
 
     def _begin_receiving(self, peer: Peer, message: SnapshotPiece) -> _Incoming:
-        """Create the file for a new snapshot. Raises `OSError` if there is no space for it."""
+        """Create the file for a new snapshot, in place of any that was being received. Raises `OSError` if there is no
+        space for it."""
         self.forget_incoming()
         self._state.store.measure(message.total_bytes)  # deletes old history if the disk is tight
         spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
@@ -390,7 +430,8 @@ class InstallSnapshot:
         incoming.checking = self._background.submit(snapshot.load, incoming.path, no_progress, Item, self._machine)
 
     def _postpone(self, peer: Peer, message: SnapshotPiece, error: BaseException) -> None:
-        """Discard the pieces received so far, and request the snapshot again later (rule 5)."""
+        """Handle a failure of this node's own disk or memory: log it, and discard the pieces received so far. After
+        `RETRY_PAUSE`, `tick` requests the snapshot again (rule 5)."""
         state = self._state
         self.forget_incoming()
         remove(self._directory / INCOMING)
@@ -404,8 +445,10 @@ class InstallSnapshot:
         )
 
     def _already_in_log(self, index: int, term: int) -> bool:
-        """Whether the log already has the snapshot's last entry (figure 13, rule 6). If so, mark the entries up to that
-        one as committed."""
+        """Whether this node already has the snapshot's last entry, and so needs no snapshot (figure 13, rule 6).
+
+        If so, this also raises the commit index to that entry, because a snapshot contains only committed entries.
+        """
         state = self._state
         has_entry = index <= state.last_applied or state.log.term_at(index) == term
         if not has_entry:
@@ -416,8 +459,8 @@ class InstallSnapshot:
         return True
 
     def _install(self, incoming: _Incoming) -> None:
-        """Install a snapshot whose check has ended, and answer the leader. If it is damaged, request it again."""
-        state = self._state
+        """Install a snapshot whose check has ended, and answer the leader. If the file is damaged, request it again at
+        once. If this node's own disk or memory has failed, request it again after a pause."""
         message = incoming.message
         peer = incoming.peer
         assert incoming.checking is not None
@@ -428,23 +471,36 @@ class InstallSnapshot:
         try:
             loaded = _loaded(incoming.checking, message)
         except StorageError as damage:
-            state.warn(f"snapshots from {peer.address}", f"a snapshot from {peer.address} arrived damaged: {damage}")
-            remove(incoming.path)
-            self._answer(peer, message)
+            self._discard_damaged(incoming, damage)
             return
+        self._install_intact(incoming, loaded)
+
+    def _discard_damaged(self, incoming: _Incoming, damage: StorageError) -> None:
+        """Log that a snapshot has arrived damaged, delete it, and ask the leader to start over."""
+        sender = incoming.peer.address
+        self._state.warn(f"snapshots from {sender}", f"a snapshot from {sender} arrived damaged: {damage}")
+        remove(incoming.path)
+        self._answer(incoming.peer, incoming.message, offset=0)
+
+    def _install_intact(self, incoming: _Incoming, loaded: LoadedState) -> None:
+        """Replace this node's state, on disk and in memory, with a snapshot that has passed its check. Then delete the
+        file, and tell the leader. Raises `StorageError` if the snapshot shows that this node has diverged."""
+        state = self._state
+        message = incoming.message
+        # The log may have caught up while the file was being checked.
         if not self._already_in_log(message.last_index, message.last_term):
             check_snapshot(state, self._machine, loaded)
-            self._outbox.commit_and_send()
+            self._outbox.commit_and_send()  # finish the pending writes before the database's content is replaced
             try:
                 state.store.install(f"{sqlite_uri(incoming.path)}?mode=ro")
-            except (sqlite3.Error, MemoryError) as not_opened:
-                self._postpone(peer, message, not_opened)
+            except (sqlite3.Error, MemoryError) as not_opened:  # nothing has changed yet
+                self._postpone(incoming.peer, message, not_opened)
                 return
             self._restart(loaded)
             self.installed += 1
             logger.info("%s: installed the snapshot of entry %d", state.own_address, message.last_index)
         remove(incoming.path)
-        self._answer(peer, message, installed=True)
+        self._answer(incoming.peer, message, installed=True)
 
     def _answer(self, peer: Peer, message: SnapshotPiece, *, offset: int = 0, installed: bool = False) -> None:
         """Tell the leader at which offset to continue, or that the snapshot is installed."""
@@ -478,10 +534,15 @@ class _Incoming:
         self.offset = 0  # how many bytes have arrived
         self.checking: Call[tuple[Snapshot, LoadedState]] | None = None
 
+    @property
+    def is_checked(self) -> bool:
+        """Whether the file is complete and its check has ended, whatever the result."""
+        return self.checking is not None and self.checking.done()
+
     def take(self, data: bytes) -> None:
         """Append a piece to the file."""
         rest = memoryview(data)
-        while rest:
+        while rest:  # an unbuffered file may write only a part
             written = self.file.write(rest)
             rest = rest[written:]
         self.offset += len(data)
@@ -505,11 +566,13 @@ def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotPiece
     """Return the state of a received snapshot. Raises `StorageError` if it is damaged or is not the one that `message`
     describes."""
     checked, loaded = checking.result()
-    if (checked.sha256, checked.index, checked.term) != (message.sha256, message.last_index, message.last_term):
+    received = (checked.sha256, checked.index, checked.term)
+    announced = (message.sha256, message.last_index, message.last_term)
+    if received != announced:
         raise StorageError("it is not the one that was sent")
     return loaded
 
 
-def _name(made: Snapshot) -> str:
+def _id_of(made: Snapshot) -> str:
     """Return the id by which the messages refer to a snapshot."""
     return f"{made.index}-{made.term}-{made.sha256[:8].hex()}"

@@ -42,19 +42,20 @@ class Links:
             self.tick()
 
     def on_links_are(self, peer: Peer, message: LinksAre) -> None:
-        """Keep a peer's report, and learn which members were closed (rule 4)."""
+        """Keep a peer's report, and mark the members that it reports as closing or closed (rule 4)."""
         peer.report = message
         self.changed = True
-        for address, process_id in message.closing.items():
+        for address, closed_process_id in message.closing.items():
             other = self._state.peers.get(address)
             if other is None:
                 continue
             known_id = other.process.process_id  # empty if this node has never been connected to that member
-            if not known_id or known_id == process_id:
+            may_have_restarted = known_id not in ("", closed_process_id)
+            if not may_have_restarted:
                 other.closing = True
 
     def tick(self) -> None:
-        """Send this node's report to the peers that don't have it yet (rule 1)."""
+        """If this node's report may have changed, send it to each connected peer that has another version (rule 1)."""
         state = self._state
         if not self.changed and state.leader == self._reported_leader:
             return
@@ -66,6 +67,7 @@ class Links:
                 self._send(peer, report)
 
     def _own_report(self) -> LinksAre:
+        """Return what this node tells its peers about its connections, its leader and its limits."""
         state = self._state
         peers = state.peers.values()
         return LinksAre(
@@ -84,7 +86,11 @@ class Links:
         )
 
     def _send(self, peer: Peer, report: LinksAre) -> None:
-        """Send a report, with the reason why this node holds the peer's own feature level, if it does."""
+        """Send a report to a peer, and remember that the peer has it.
+
+        Releases before 0.7.0 don't know `level_holds`. So the report also says, in the older field `level_hold`, why
+        this node keeps the cluster from rising to the peer's feature level, if it does.
+        """
         hold = ""
         if peer.release is not None:
             hold = self.level_holds.get(peer.release.level, "")
@@ -94,17 +100,19 @@ class Links:
             self.changed = True  # try again in the next step
 
     def down(self) -> dict[str, list[str]]:
-        """Return, for each member, the members to which it is known to have no connection. Thread-safe."""
+        """Return, for each member, the members to which it has no connection. A connection counts as down if either end
+        reports that. If neither end has reported, it counts as up. Thread-safe."""
         state = self._state
         peers = list(state.peers.values())
         members = sorted(state.members.all)
-        connected = {state.address: {peer.address for peer in peers if peer.connected}}
+        own_links = {peer.address for peer in peers if peer.connected}
+        links_of = {state.address: own_links}
         for peer in peers:
             if report := peer.report:
-                connected[peer.address] = set(report.links)
+                links_of[peer.address] = set(report.links)
 
         def reports_no_link(one: str, other: str) -> bool:
-            return one != other and one in connected and other not in connected[one]
+            return one != other and one in links_of and other not in links_of[one]
 
         down = {}
         for one in members:
@@ -119,7 +127,8 @@ class Links:
         for peer in peers:
             report = peer.report
             if report is None or report.term < state.term:
-                continue
-            if report.leader in unreachable and report.leader in report.links:
+                continue  # the peer has not reported on the current term
+            peer_reaches_leader = report.leader in report.links
+            if peer_reaches_leader and report.leader in unreachable:
                 return report.leader
         return None

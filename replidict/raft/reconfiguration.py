@@ -70,7 +70,8 @@ class LeadershipTransfer:
         return self.begin_among(voters & {target})
 
     def begin_among(self, wanted: frozenset[str]) -> bool:
-        """Like `begin`, but choose one of these voters."""
+        """Start a transfer to the best of the `wanted` voters, which `tick` then carries out. Returns False if this
+        node is not the leader, or if none of them is connected."""
         state = self._state
         candidates = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
         if not state.is_leader or not candidates:
@@ -84,11 +85,12 @@ class LeadershipTransfer:
         self._deadline += seconds
 
     def _rank(self, peer: Peer) -> tuple[bool, bool, int, int, str]:
-        """Return a key by which the best successor is the greatest: one that is not closing, then one that is up to
-        date, then one with a high priority."""
+        """Return a sort key that is greatest for the best successor. In order of importance, that one is not closing,
+        is up to date, has the highest priority, and has the longest log. The address breaks ties."""
         state = self._state
         match_index = peer.progress.match_index
         two_heartbeats_ago = state.clock() - 2 * state.options.heartbeat
+        # `heard_at` alone is not enough, because it is also set when this node becomes the leader.
         has_answered = match_index > 0 and peer.heard_at > two_heartbeats_ago
         is_up_to_date = has_answered and match_index >= state.commit_index
         return not peer.closing, is_up_to_date, peer.priority, match_index, peer.address
@@ -104,10 +106,12 @@ class LeadershipTransfer:
         if self.target is None:
             return
         peer = state.peers.get(self.target)
-        if not state.is_leader or peer is None or state.clock() >= self._deadline:
+        has_timed_out = state.clock() >= self._deadline
+        if not state.is_leader or peer is None or has_timed_out:
             self._end()
         elif peer.progress.match_index == state.log.last_index:
-            self._read_index.end_lease()  # must be done before the target can start its election
+            # The voters won't wait for this leader's lease to run out, so it must stop reading under it first (rule 3).
+            self._read_index.end_lease()
             self._outbox.send(peer, TimeoutNow(state.term))  # the target ignores repeats once its election begins
 
     def _end(self) -> None:
@@ -168,7 +172,11 @@ class _PendingTransfer(NamedTuple):
 
 
 class Reconfiguration:
-    """Handles requests for membership changes and leadership transfers."""
+    """Handles requests for membership changes and leadership transfers.
+
+    Each request is answered with a verdict and a reason. The verdict is "done", "later" (not done; try again), "lost"
+    (perhaps done), "absent" (no such member) or "never" (impossible).
+    """
 
     def __init__(
         self,
@@ -222,9 +230,9 @@ class Reconfiguration:
     # -- the leader ---------------------------------------------------------------------------------------------------
 
     def on_change_request(self, peer: Peer, message: ChangeRequest) -> None:
-        """Leader: handle a member's request for a change."""
+        """Handle a member's request for a change. If this node is no longer the leader, tell the member to retry."""
         state = self._state
-        connection = peer.connections
+        connection = peer.connections  # the number of this connection: a late reply must not go to a later one
 
         def reply(verdict: Verdict, why: str) -> None:
             self._outbox.answer(peer, connection, ChangeReply(state.term, message.request_id, verdict, why[:WHY_MAX]))
@@ -239,15 +247,16 @@ class Reconfiguration:
         self._outbox.answer(peer, peer.connections, self._progress(message.request_id))
 
     def _progress(self, request_id: int) -> MembersReply:
-        """Return each member's last stored index, seconds of silence and digest. Only the leader knows them."""
+        """Return the reply to a `MembersRequest`: each member's last stored index, seconds of silence and digest, and
+        the state of the links. Only the leader knows these, so any other node returns an empty reply."""
         state = self._state
         if not state.is_leader:
-            return MembersReply(state.term, request_id, None)
+            return MembersReply(state.term, request_id, progress=None)
         now = state.clock()
         progress = {}
         digests = {}
         for address, peer in state.peers.items():
-            # A peer may have been silent since before this node became the leader.
+            # `heard_at` is reset when this node becomes the leader. `peer.silence` also covers the time before that.
             silence = max(peer.silence, now - peer.heard_at)
             progress[address] = (peer.progress.match_index, silence)
             if peer.digest is not None:
@@ -260,20 +269,25 @@ class Reconfiguration:
         )
 
     def _make(self, change: Change, answer: Answer) -> None:
-        """Leader: begin a change, or answer at once why it is not made."""
-        state = self._state
-        if change.address is not None:  # a member that began with release 0.2.0 may be known by another spelling
-            change = msgspec.structs.replace(change, address=state.members.named(change.address))
+        """Leader: begin a transfer of leadership or a membership change, or answer at once why it is not made."""
+        if change.address is not None:
+            # Use the address as the configuration spells it, which may differ for a member from release 0.2.0.
+            known_spelling = self._state.members.named(change.address)
+            change = msgspec.structs.replace(change, address=known_spelling)
         if why := self._not_now():
             answer("later", why)
-            return
-        if isinstance(change, TransferTo):
+        elif isinstance(change, TransferTo):
             self._hand_over(change, answer)
-            return
+        else:
+            self._change_members(change, answer)
+
+    def _change_members(self, change: AddMember | RemoveMember, answer: Answer) -> None:
+        """Leader: append the configuration that a change leads to; `settle` answers when its fate is known. If the
+        change is refused or needless, answer at once instead."""
         outcome = self._added(change) if isinstance(change, AddMember) else self._removed(change)
         if isinstance(outcome, MemberSet):
             index = self._append(outcome)
-            self._pending_changes.append(_PendingChange(index, state.term, answer))
+            self._pending_changes.append(_PendingChange(index, self._state.term, answer))
         else:
             verdict, why = outcome
             answer(verdict, why)
@@ -291,7 +305,8 @@ class Reconfiguration:
         return None
 
     def try_change(self, wanted: MemberSet) -> bool:
-        """Leader: append a configuration, unless rule 1 or rule 4 forbids that now. Returns whether it was appended."""
+        """Leader: append a configuration, unless no change is possible now (rule 1) or no majority of its voters is
+        reachable (rule 4). Returns whether it was appended."""
         if self._not_now() is not None or self._missing(wanted.voters):
             return False
         self._append(wanted)
@@ -302,18 +317,21 @@ class Reconfiguration:
         entry."""
         state = self._state
         identity = state.store.member.identity
-        known = {**state.store.member.pins.node_ids, state.address: identity.node_id, **wanted.node_ids}
+        known = dict(state.store.member.pins.node_ids)  # as seen on each member's first connection
+        known[state.address] = identity.node_id
+        known.update(wanted.node_ids)  # the configuration's own ids take precedence
         node_ids = {address: known[address] for address in sorted(wanted.all) if address in known}
         configuration = replace(wanted, node_ids=node_ids).configuration()
         self._log.append(cmd.encode(configuration))
         return state.log.last_index
 
     def _added(self, change: AddMember) -> MemberSet | Settled:
-        """Return the configuration with the node as a learner, or the answer if nothing is to be appended."""
+        """Return the configuration in which the node has joined, as a learner. If the request is refused or would
+        change nothing, return the verdict and the reason instead."""
         members = self._state.members
         address = change.address
         try:
-            split_address(without_id(address))
+            split_address(without_id(address))  # only to check that the address is valid
         except ReplidictError as error:
             return "never", str(error)
         if change.node_id is not None:
@@ -340,16 +358,21 @@ class Reconfiguration:
         return None
 
     def _refuse_other_disk(self, address: str, change: AddMember) -> Settled | None:
-        """Refuse a node that wants to join under a member's name, but may lack what that member has stored."""
+        """Return the refusal for a node that wants to join under a member's name, but may lack that member's votes and
+        log entries. Returns None if there is no such risk.
+
+        With `discover`, this also begins to replace the member, and the node is told to ask again later.
+        """
         if change.node_id is None:
-            return None
+            return None  # the request comes from an operator, not from the node
         members = self._state.members
         known_id = self._state.node_id_of(address)
         has_other_disk = address in members.all and known_id not in (None, change.node_id)
-        is_unknown_founder = address in members.voters and known_id is None  # it may have voted, and lost its disk
+        # Only a founder can be a voter whose id is unknown. It may have voted, and then lost its disk.
+        is_unknown_founder = address in members.voters and known_id is None
         if not has_other_disk and not is_unknown_founder:
             return None
-        both_use_discover = change.voter_count and members.autopilot is not None
+        both_use_discover = change.voter_count > 0 and members.autopilot is not None
         if both_use_discover:
             return "later", self._on_newcomer(address, change.node_id)
         if has_other_disk:
@@ -363,29 +386,39 @@ class Reconfiguration:
         )
 
     def _with_member(self, address: str, change: AddMember) -> MemberSet:
-        """Return the configuration with the node as a member. Unless it has a vote already, it is a learner."""
+        """Return the configuration with the node as a member, and with its id if that is known.
+
+        A voter stays one, and any other node is a learner. A learner that doesn't want a vote is also listed among the
+        readers, which are never promoted.
+        """
         members = self._state.members
-        is_new = address not in members.all
-        node_ids = dict(members.node_ids)
         if change.node_id is not None:
-            node_ids[address] = change.node_id
-        if is_new and self._state.store.file.format.level >= MOVING_LEVEL:
-            if change.node_id is None and address in members.identities:  # an operator adds a forgotten member again
-                node_ids[address] = members.identities[address]
-            members = members.freeing(address, node_ids.get(address))
+            members = replace(members, node_ids={**members.node_ids, address: change.node_id})
+        if address not in members.all:
+            members = self._prepared_for_newcomer(members, address, change)
         learners = members.learners
         readers = members.readers - {address}
         if address not in members.voters:
             learners |= {address}
             if not change.voter:
                 readers |= {address}
-        autopilot = members.autopilot
-        if is_new and autopilot is not None:
-            autopilot = autopilot.with_member(address, change.voter_count)
-        return replace(members, learners=learners, readers=readers, node_ids=node_ids, autopilot=autopilot)
+        return replace(members, learners=learners, readers=readers)
+
+    def _prepared_for_newcomer(self, members: MemberSet, address: str, change: AddMember) -> MemberSet:
+        """Return `members` with the records that `discover` keeps brought up to date for a node that is not a member
+        yet: no forgotten member has its name any more, and its `voter_count` is noted."""
+        if self._state.store.file.format.level >= MOVING_LEVEL:  # only from this level on can a member be renamed
+            if change.node_id is None and address in members.identities:
+                # An operator adds a forgotten member again, by its address alone. It keeps its id.
+                members = replace(members, node_ids={**members.node_ids, address: members.identities[address]})
+            members = members.freeing(address, members.node_ids.get(address))
+        if members.autopilot is None:
+            return members
+        return replace(members, autopilot=members.autopilot.with_member(address, change.voter_count))
 
     def _name_for(self, address: str, node_id: str) -> str:
-        """Return the name under which the node with this id, at this address, asks to join."""
+        """Return the name under which the node with this id, at this address, asks to join. A member's name is usually
+        its address, but it keeps that name when it moves (see `raft.addresses`)."""
         state = self._state
         members = state.members
         own_name = state.configurations.name_of(node_id)
@@ -399,26 +432,26 @@ class Reconfiguration:
         return address
 
     def _removed(self, change: RemoveMember) -> MemberSet | Settled:
-        """Return the configuration without the member, or the answer if nothing is to be appended."""
+        """Return the configuration without the member. If it can't be removed now, return the verdict and the reason
+        instead. A leader that is to be removed begins to hand over, and the next leader removes it (rule 3)."""
         state = self._state
         members = state.members
         address = change.address
         wanted = members.without(address)
         if address not in members.all:
-            if wanted != members:
-                return wanted  # it was forgotten, and now it can't come back
+            was_forgotten = wanted != members  # it was removed for being silent, and could still come back
+            if was_forgotten:
+                return wanted
             return "absent", f"{address} is not a member; the members are {', '.join(sorted(members.all))}"
-        needs_checks = address in members.voters and not change.force
-        if needs_checks and self._awaits_promotion():
+        must_protect_quorum = address in members.voters and not change.force
+        if must_protect_quorum and self._awaits_promotion():
             return "later", "the cluster has too few voters, and a standby is about to become one"
         if members.voters == {address}:
             return "never", f"{address} is the only voter: a cluster without voters could do nothing"
         if address == state.address:
-            if not self._transfer.begin():
-                return "later", f"{address} leads, and no other voter is connected to hand over to"
-            return "later", f"{address} leads, and is handing over first"
+            return self._hand_over_before_removal()
         missing = self._missing(wanted.voters)
-        if needs_checks and missing:
+        if must_protect_quorum and missing:
             return "later", (
                 f"without {address} there would be no majority: {', '.join(missing)} can't be reached, out of the "
                 f"{counted(len(wanted.voters), 'voter')} that would be left; start them again, or remove those "
@@ -426,8 +459,16 @@ class Reconfiguration:
             )
         return wanted
 
+    def _hand_over_before_removal(self) -> Settled:
+        """Begin a transfer of leadership if possible, and return the answer that the removal must be retried."""
+        address = self._state.address
+        if self._transfer.begin():
+            return "later", f"{address} leads, and is handing over first"
+        return "later", f"{address} leads, and no other voter is connected to hand over to"
+
     def _awaits_promotion(self) -> bool:
-        """Whether there are fewer voters than `voter_count`, and a standby is ready to be promoted (rule 6)."""
+        """Whether the cluster has fewer voters than its `voter_count`, and a standby (a learner that is kept in
+        reserve) is ready to fill the vacancy. Until it has, no further voter is removed (rule 6)."""
         state = self._state
         members = state.members
         if members.autopilot is None or len(members.voters) >= members.autopilot.voter_count:
@@ -436,7 +477,8 @@ class Reconfiguration:
         return any(not state.peers[address].closing for address in fit_standbys)
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
-        """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""
+        """Check whether a configuration with these voters could commit anything (rule 4). Returns an empty list if a
+        majority of them is reachable, and otherwise all those that are not."""
         reachable = self._reachable()
         wanted = replace(self._state.members, voters=voters)
         if wanted.is_majority(reachable):
@@ -456,7 +498,8 @@ class Reconfiguration:
         return reachable
 
     def _hand_over(self, change: TransferTo, answer: Answer) -> None:
-        """Leader: begin a transfer of leadership, or answer at once if none is needed or possible."""
+        """Leader: begin a transfer of leadership, which `settle` answers when it has ended. Answer at once if none is
+        needed or possible. If the request names no address, any other voter may take over."""
         state = self._state
         address = change.address
         if address == state.address:
@@ -465,11 +508,11 @@ class Reconfiguration:
             answer("never", f"{address} is not a voter; the voters are {', '.join(sorted(state.members.voters))}")
         elif address is None and state.is_only_voter:
             answer("never", f"{state.address} is the only voter: there is nobody to hand over to")
-        elif not self._transfer.begin(address):
-            answer("later", f"no connection to {address or 'any other voter'}")
-        else:
+        elif self._transfer.begin(address):
             names_target = address is not None
             self._pending_transfers.append(_PendingTransfer(state.term, names_target, answer))
+        else:
+            answer("later", f"no connection to {address or 'any other voter'}")
 
     # -- periodic work ------------------------------------------------------------------------------------------------
 
@@ -486,7 +529,7 @@ class Reconfiguration:
                 continue
             if self.try_change(state.members.promoted(address)):
                 logger.info("%s: %s has caught up, and becomes a voter", state.own_address, state.address_of(address))
-            return
+            return  # only one change can be in progress (rule 1)
 
     def up_to_date(self) -> set[str]:
         """Leader: return the peers that answer, have caught up (rule 2), and are not known to have another state."""
@@ -495,18 +538,28 @@ class Reconfiguration:
         return {address for address in candidates if self._has_caught_up(state.peers[address])}
 
     def _has_caught_up(self, peer: Peer) -> bool:
-        """Whether a learner has finished a round quickly enough (rule 2). If it was too slow, the next round begins."""
+        """Whether a learner keeps up with the log well enough to vote (rule 2, thesis 4.2.1).
+
+        It catches up in rounds, and must finish one within an election timeout. If it has finished one too slowly, this
+        call begins the next round, whose goal is the present commit index.
+        """
+        self._renew_slow_round(peer)
+        progress = peer.progress
+        if progress.match_index == 0 or progress.snapshot_sending is not None:
+            return False  # it has acknowledged nothing yet, or is still getting a snapshot
+        return progress.match_index >= progress.catch_up_index
+
+    def _renew_slow_round(self, peer: Peer) -> None:
+        """Begin a learner's next round if it has finished the current one, which began an election timeout ago or
+        earlier."""
         state = self._state
         now = state.clock()
         progress = peer.progress
         has_finished = progress.match_index >= progress.catch_up_index
         was_too_slow = now - progress.catch_up_began >= state.options.election_timeout
-        if has_finished and was_too_slow:  # begin the next round
+        if has_finished and was_too_slow:
             progress.catch_up_index = state.commit_index
             progress.catch_up_began = now
-        if progress.match_index == 0 or progress.snapshot_sending is not None:
-            return False  # it has acknowledged nothing yet, or is still getting a snapshot
-        return progress.match_index >= progress.catch_up_index
 
     def settle(self) -> None:
         """Answer the requests whose outcome is now known."""
@@ -516,6 +569,7 @@ class Reconfiguration:
             self._settle_transfers()
 
     def _settle_changes(self) -> None:
+        """Answer the pending changes, oldest first, until one is reached that this leader may still commit."""
         state = self._state
         while self._pending_changes:
             change = self._pending_changes[0]
@@ -524,13 +578,14 @@ class Reconfiguration:
                 return
             del self._pending_changes[0]
             if not is_committed:
-                change.answer("lost", "the leader has stepped down")
+                change.answer("lost", "the leader has stepped down")  # the next leader may or may not commit it
             elif state.log.term_at(change.entry_index) in (change.term, None):  # None if the log was compacted
                 change.answer("done", "")
             else:  # another leader's entry has taken its place
                 change.answer("later", "the leader has stepped down")
 
     def _settle_transfers(self) -> None:
+        """Answer the requests for a transfer of leadership, once it has succeeded or timed out."""
         if self._state.is_leader and self._transfer.target is not None:
             return  # the transfer is still in progress
         ended = self._pending_transfers
@@ -539,7 +594,8 @@ class Reconfiguration:
             if self._still_leads(transfer.term):
                 transfer.answer("later", "the new leader did not take over in time")
             elif transfer.names_target:
-                transfer.answer("later", "another voter took over")  # if it was the target, a retry gets "done"
+                # This node may not know yet who leads now. If the target does, it answers the retry with "done".
+                transfer.answer("later", "another voter took over")
             else:
                 transfer.answer("done", "")
 

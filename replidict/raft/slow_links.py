@@ -72,9 +72,22 @@ class _Slowdown:
     most_in_flight: dict[str, int] = field(default_factory=dict)  # in bytes, by peer
     passed: set[str] = field(default_factory=set)  # the voters that have passed their last trial
 
+    def is_over(self, term: int, now: float) -> bool:
+        """Whether the term has changed, or the majority has not been late for `CALM` seconds."""
+        return self.term != term or now >= self.last_late_at + CALM
+
+    def schedule_next_trial(self, now: float) -> None:
+        """Set the time of the next trial, and double the pause after it, because trials add to the load (rule 4)."""
+        self.next_trial_at = now + self.pause
+        self.pause = min(2 * self.pause, LONGEST_PAUSE)
+
 
 class SlowLinks:
-    """Watches the leader's links, and runs the trials on the other voters."""
+    """Finds out whether another voter has much faster links than the leader.
+
+    While the majority answers the leader late (a *slowdown*), the leader asks each voter for a *trial*: the voter sends
+    the others a similar load, and passes if a majority answers it much sooner. This class implements both sides.
+    """
 
     def __init__(
         self, state: RaftState, outbox: Outbox, rounds: QuorumRounds, slowest_commit: Callable[[], float]
@@ -91,7 +104,11 @@ class SlowLinks:
     # -- the leader ---------------------------------------------------------------------------------------------------
 
     def check(self, now: float) -> set[str]:
-        """Return the voters that should take over because their links are better. Call this a few times per second."""
+        """Leader: measure how late the peers answer, and ask for trials during a slowdown. Call this a few times per
+        second.
+
+        Returns the voters that should take over: those that have passed a trial, once the slowdown has lasted.
+        """
         for peer in self._state.peers.values():
             self._watch(peer, now)
         self.majority_wait = self._rounds.waited(now)
@@ -99,18 +116,18 @@ class SlowLinks:
             return set()
         slowdown = self._note_slowdown(now)
         if now >= slowdown.next_trial_at:
-            slowdown.next_trial_at = now + slowdown.pause
-            slowdown.pause = min(2 * slowdown.pause, LONGEST_PAUSE)
+            slowdown.schedule_next_trial(now)
             self._ask_for_trials(slowdown)
         if now < slowdown.began_at + LASTING:
             return set()  # the slowdown may still pass by itself
         return slowdown.passed
 
     def _note_slowdown(self, now: float) -> _Slowdown:
-        """Record that the majority is late. Returns the slowdown that this continues or begins."""
+        """Record that the majority is late, and the most bytes in flight to each peer, which set the size of its trial.
+        Returns the slowdown that this continues or begins."""
         state = self._state
         slowdown = self._slowdown
-        if slowdown is None or slowdown.term != state.term or now >= slowdown.last_late_at + CALM:
+        if slowdown is None or slowdown.is_over(state.term, now):
             slowdown = _Slowdown(state.term, now)
             self._slowdown = slowdown
         slowdown.last_late_at = now
@@ -124,13 +141,15 @@ class SlowLinks:
         if peer.round_trip.late_since is None:
             return False
         trips = self._state.round_trips()
-        return trips[peer.address] > FASTER * min(trips.values())
+        fastest = min(trips.values())
+        return trips[peer.address] > FASTER * fastest
 
     def _watch(self, peer: Peer, now: float) -> None:
-        """Have the next message to a peer timed, and report it if it keeps answering late (rules 5 and 6)."""
+        """Keep measuring a peer's round trips, and track its spells of late answers. A spell ends when no answer has
+        been late for `CALM` seconds."""
         trip = peer.round_trip
         is_being_timed = trip.round != inf
-        trip.is_wanted = not is_being_timed
+        trip.is_wanted = not is_being_timed  # one message is timed at a time
         seconds = trip.seconds(now)
         if seconds is not None and seconds > self._late_after:
             self._on_late(peer, seconds, now)
@@ -138,33 +157,40 @@ class SlowLinks:
             trip.late_since = None
 
     def _on_late(self, peer: Peer, seconds: float, now: float) -> None:
+        """Record that a peer takes `seconds` to answer, which is late. If that goes on, remember the delay for
+        `replidict members` (rule 6), and later log it, once per spell (rule 5)."""
         trip = peer.round_trip
         trip.late_at = now
-        if trip.late_since is None:
+        if trip.late_since is None:  # a new spell of late answers begins
             trip.late_since = now
             trip.longest = 0.0
             trip.is_logged = False
         trip.longest = max(trip.longest, seconds)
-        if now >= trip.late_since + NOTABLE and self.is_late(peer):
+        is_worth_remembering = now >= trip.late_since + NOTABLE and self.is_late(peer)
+        if is_worth_remembering:
             peer.delay = trip.longest
             peer.delayed_at = now
-        if now >= trip.late_since + LASTING and not trip.is_logged:
+        is_worth_logging = now >= trip.late_since + LASTING and not trip.is_logged
+        if is_worth_logging:
             trip.is_logged = True
             text = f"{peer.address} takes {seconds:.2f} s to answer: the link to it is slow, or either end is busy"
             self._state.warn(f"the link to {peer.address}", text)
 
     def _ask_for_trials(self, slowdown: _Slowdown) -> None:
+        """Ask each voter to show that it can send a majority as many bytes as the leader has had in flight to it,
+        `FASTER` times as fast as the leader (rule 3). The results go into `slowdown.passed`."""
         for peer in self._other_voters():
             if peer.release is None or peer.release.level < TRIAL_LEVEL:
-                continue
+                continue  # its release doesn't know trials
             in_flight = slowdown.most_in_flight[peer.address]
             size = min(in_flight, TRIAL_BYTES)
-            # A trial that sends only a part of those bytes gets only that part of the time.
-            within = self.majority_wait / FASTER * size / in_flight
+            time_for_all_bytes = self.majority_wait / FASTER
+            within = time_for_all_bytes * size / in_flight  # a smaller trial gets less time, in proportion
             on_reply = partial(self._on_tried, slowdown, peer.address)
             self._outbox.ask(peer, TryLinks, on_reply, size, within)
 
     def _on_tried(self, slowdown: _Slowdown, address: str, reply: LinksTried | None) -> None:
+        """Record the result of a voter's trial. A lost request counts as a failure."""
         if reply is not None and reply.passed:
             slowdown.passed.add(address)
         else:
@@ -180,18 +206,19 @@ class SlowLinks:
 
     def on_try_links(self, peer: Peer, request: TryLinks) -> None:
         """Run a trial, and tell the leader the result (rule 3)."""
-        connection = peer.connections
+        connection = peer.connections  # the number of this connection: a late reply must not go to a later one
 
         def report(passed: bool) -> None:
             self._outbox.answer(peer, connection, LinksTried(self._state.term, request.request_id, passed))
 
         if request.within > self._slowest_commit():
             self._try(request, REPEATS, report)
-        else:  # it can't pass, and would only add to the load
+        else:  # this node's disk alone would use up the time, so a trial would only add to the load
             report(False)
 
     def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
-        """Run rounds until one has failed or `repeats` have passed, and report which it was."""
+        """Run up to `repeats` rounds of a trial, one after another. Calls `report` once: with False as soon as a round
+        has failed, or with True when all have passed."""
 
         def on_round(passed: bool) -> None:
             if passed and repeats > 1:
@@ -202,8 +229,10 @@ class SlowLinks:
         self._run_round(request, on_round)
 
     def _run_round(self, request: TryLinks, report: Callable[[bool], None]) -> None:
-        """Send each other voter `request.size` bytes, and report whether a majority answers in time."""
+        """Send `request.size` bytes to each other voter but the leader. Calls `report` once: with True as soon as a
+        majority has answered in time, or with False when no more answers are to come."""
         state = self._state
+        # A trial writes nothing, but a leader would have to. So the time of a commit is deducted.
         deadline = state.clock() + request.within - self._slowest_commit()
         reached = {state.address}
         awaited: set[str] = set()
@@ -220,6 +249,7 @@ class SlowLinks:
             elif not awaited:
                 report(False)
 
+        # A `MembersRequest` with padding serves as the load, because every node answers it.
         padding = bytes(request.size)
         for peer in self._other_voters():
             if self._outbox.ask(peer, MembersRequest, partial(on_reply, peer.address), padding):
