@@ -64,8 +64,8 @@ CALL_VALID = 5.0
 
 
 def is_gap(elapsed: float, options: Options) -> bool:
-    """Whether a node that last looked at its peers `elapsed` seconds ago was paused or cut off (rule 2). Otherwise, a
-    follower looks at least once in two election timeouts."""
+    """Whether a node that last looked at its peers `elapsed` seconds ago must have been paused or cut off (rule 2). A
+    running node looks at least once in two election timeouts, and one more second is allowed for delays."""
     return elapsed > 2 * options.election_timeout + 1.0
 
 
@@ -77,16 +77,20 @@ def next_silence(silence: float, is_alive: bool, elapsed: float) -> float:
 
 
 def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
-    """Return the members that have been silent for at least this long."""
-    return frozenset(address for address, each in seen.items() if each.silence >= max(seconds, RECONNECT))
+    """Return the members that have been silent for at least `seconds`, and for as long as reconnecting may take."""
+    threshold = max(seconds, RECONNECT)
+    return frozenset(address for address, each in seen.items() if each.silence >= threshold)
 
 
 def decide(members: MemberSet, seen: Observations, options: Options, leader: str, now: float) -> Decision | None:
-    """Return the change that the leader should make next, or None. `seen` has every member, including the leader.
-    `now` is the time on the leader's wall clock."""
+    """Return the change that the leader should make next, or None.
+
+    If several are due, the order is: record how the members were started, change `voter_count`, move a vote, and forget
+    a silent member. `seen` has every member, including the leader. `now` is the time on the leader's wall clock.
+    """
     lost = silent_for(options.replace_after, seen)
     state = members.autopilot
-    if state is None:
+    if state is None:  # the cluster doesn't use `discover` yet
         return adopt(members, seen, lost)
     replace_after = max(options.replace_after, RECONNECT)
     return (
@@ -98,7 +102,10 @@ def decide(members: MemberSet, seen: Observations, options: Options, leader: str
 
 
 def adopt(members: MemberSet, seen: Observations, lost: frozenset[str]) -> Decision | None:
-    """Put a `voter_count` into the configuration once all voters use `discover`. If they disagree, take the highest."""
+    """Return the change that turns `discover` on for the cluster, or None unless all voters were started with it.
+
+    The voters in `lost` have no say. If the others were given different values of `voter_count`, the highest counts.
+    """
     counts = [seen[address].voter_count or 0 for address in members.voters - lost]
     if 0 in counts:
         return None  # that voter doesn't use `discover`, or is not connected
@@ -109,28 +116,37 @@ def adopt(members: MemberSet, seen: Observations, lost: frozenset[str]) -> Decis
 
 
 def record_arguments(members: MemberSet, state: AutopilotState, seen: Observations) -> Decision | None:
-    """Record that a member was restarted with other arguments, so that later leaders know them even if it is down."""
+    """If a member was restarted with another `voter_count` or with `voter=False`, return the change that records this
+    in the configuration, so that later leaders know it even if the member is down. Otherwise return None."""
     for address, member in sorted(seen.items()):
         recorded_count = state.discovering.get(address, 0)
         if member.voter_count is not None and member.voter_count != recorded_count:
-            changed = state.with_member(address, member.voter_count)
-            if not changed.discovering:  # no member uses `discover` any more (rule 6)
-                return Decision(replace(members, autopilot=None))
-            return Decision(replace(members, autopilot=changed))
+            return _record_voter_count(members, state, address, member.voter_count)
         if not member.voter and address in members.standbys:
-            return Decision(replace(members, readers=members.readers | {address}))
+            readers = members.readers | {address}  # the learners that are never promoted
+            return Decision(replace(members, readers=readers))
     return None
 
 
+def _record_voter_count(members: MemberSet, state: AutopilotState, address: str, voter_count: int) -> Decision:
+    """Return the change that records a member's `voter_count`, which is 0 without `discover`. If no member uses
+    `discover` after that, the change turns it off for the cluster (rule 6)."""
+    changed = state.with_member(address, voter_count)
+    if not changed.discovering:
+        return Decision(replace(members, autopilot=None))
+    return Decision(replace(members, autopilot=changed))
+
+
 def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozenset[str]) -> Decision | None:
-    """Change `voter_count` if all voters, and all other members that use `discover`, were given the same new value."""
+    """Return the change of the cluster's `voter_count`, if all voters and all other members that use `discover` were
+    started with the same new value. Otherwise return None. The members in `lost` have no say."""
     with_a_say = (members.voters | state.discovering.keys()) - lost
     counts = {state.discovering.get(address, 0) for address in with_a_say}
     if len(counts) != 1:
         return None  # they disagree
     count = counts.pop()
     if count == 0 or count == state.voter_count:
-        return None
+        return None  # none of them uses `discover`, or nothing has changed
     changed = msgspec.structs.replace(state, voter_count=count)
     wanted = replace(members, autopilot=changed)
     reason = f"voter_count is {count} instead of {state.voter_count}, because all members were started with {count}"
@@ -138,11 +154,12 @@ def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozense
 
 
 def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: frozenset[str]) -> Decision | None:
-    """Remove a member that is `gone`, has no vote and was started with `discover`. It may come back (rule 4)."""
+    """Return the change that forgets a member, or None. A member is forgotten if it is `gone`, has no vote and was
+    started with `discover`: it is removed, but may come back (rule 4)."""
     forgettable = [address for address in gone & members.learners if _can_be_forgotten(members, state, address)]
     if not forgettable:
         return None
-    address = min(forgettable)
+    address = min(forgettable)  # one at a time
     reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
     return Decision(_forgetting(members, state, address), "forgotten", address, reason)
 
@@ -153,7 +170,8 @@ def _can_be_forgotten(members: MemberSet, state: AutopilotState, address: str) -
 
 
 def _forgetting(members: MemberSet, state: AutopilotState, address: str) -> MemberSet:
-    """Return the configuration in which the member at `address` is forgotten (rule 4)."""
+    """Return the configuration without the member at `address`, but with a record that lets it come back (rule 4).
+    Only the latest `FORGOTTEN_MAX` such records are kept."""
     is_reader = address in members.readers
     record = Forgotten(address, members.node_ids[address], is_reader)
     forgotten = [*state.forgotten, record][-FORGOTTEN_MAX:]
@@ -162,7 +180,8 @@ def _forgetting(members: MemberSet, state: AutopilotState, address: str) -> Memb
 
 
 def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
-    """Add a non-member that has called, if it is a forgotten member (rule 4)."""
+    """Return the change that adds a forgotten member again, as a learner under its old name (rule 4). Returns None if
+    the node with this id is not among the forgotten members."""
     if members.autopilot is None:
         return None
     record = members.autopilot.find_forgotten(node_id)
@@ -188,10 +207,11 @@ def is_gone(is_connected: bool, silence: float) -> bool:
 
 
 def replace_disk(members: MemberSet, address: str, node_id: str, reached: str, may_move: bool) -> Decision | None:
-    """Make way for the node with this id, which wants to join at a member's address (rule 5).
+    """Return the change that takes out the member at `address`, so that the new node `node_id` can join there (rule 5).
 
-    `reached` is the id of the node that has answered the leader's call there. `may_move` says whether members can come
-    back at another address. If this one can, it is forgotten. Otherwise it is removed.
+    `reached` is the id of the node that has answered the leader's call to that address. Unless that is the new node,
+    this returns None. `may_move` says whether the feature level lets members come back at another address. If this
+    member could, it is only forgotten. Otherwise it is removed for good.
     """
     if reached != node_id:
         return None
@@ -206,6 +226,7 @@ def replace_disk(members: MemberSet, address: str, node_id: str, reached: str, m
 def _is_loss(change: MemberChange, before: MemberSet) -> bool:
     """Whether a change means that the cluster has lost a member, or a voter that has no successor yet."""
     if change.action == "demoted":
+        # If there was a voter too many before the demotion, the successor had been promoted already.
         has_successor = before.autopilot is not None and len(before.voters) > before.autopilot.voter_count
         return not has_successor
     return change.action in ("forgotten", "replaced")
@@ -237,7 +258,12 @@ class _Callback:
 
 
 class Autopilot:
-    """Observes the members on every node, and makes the automatic changes on the leader."""
+    """Keeps a cluster that uses `discover` at its `voter_count`, and removes members that stay silent.
+
+    Every node counts for how long each peer has been silent or unwell, so that a new leader need not start over. Only
+    the leader makes changes. A *standby* is a learner that may be given a vote, and a *forgotten* member is one that
+    was removed for its silence, and may come back.
+    """
 
     def __init__(
         self,
@@ -278,10 +304,11 @@ class Autopilot:
         """The last configuration whose changes were logged, or the one with which this node was opened or admitted."""
 
     def tick(self) -> None:
-        """Count silence and make the next change, once per heartbeat and after each change. Only with `discover`."""
+        """Update what this node knows about its peers. On the leader, also make the next change. This is done once per
+        heartbeat, or sooner after `check_soon`."""
         state = self._state
         if not self.voter_count and state.members.autopilot is None:
-            return
+            return  # neither this node nor the cluster uses `discover`
         now = state.clock()
         if now < self._check_at:
             return
@@ -296,6 +323,7 @@ class Autopilot:
             self._make_next_change()
 
     def _drop_old_callbacks(self, now: float) -> None:
+        """Forget the leader's calls to newcomers that have ended, and whose results no longer count."""
         for address, callback in list(self._callbacks.items()):
             if callback.call.done() and not callback.is_recent(now):
                 del self._callbacks[address]
@@ -321,7 +349,11 @@ class Autopilot:
         self._check_at = -inf
 
     def _note_commit_index(self, now: float) -> None:
-        """Update `_due`: what was committed `RECONNECT` seconds ago. Only the leader knows who has which entries."""
+        """Update `_due`, the entry that a member must have stored to count as keeping up.
+
+        That is the commit index of `RECONNECT` seconds ago, or of one election timeout ago if that is longer. On a
+        follower it is 0, because only the leader knows who has which entries.
+        """
         state = self._state
         commits = self._commits
         if not state.is_leader:
@@ -338,13 +370,15 @@ class Autopilot:
             commits.popleft()
 
     def _observe(self, now: float) -> None:
-        """Update the silence and health of all peers."""
+        """Update the silence and health of all peers. If this node has not looked for a long time, it can't know how
+        they have been meanwhile, and starts counting anew (rule 2)."""
         state = self._state
         elapsed = now - self._observed_at
         replace_after = max(state.options.replace_after, RECONNECT)
         for peer in state.peers.values():
             is_alive = self._is_alive(peer)
-            is_well = is_alive and peer.progress.match_index >= self._due
+            keeps_up = peer.progress.match_index >= self._due
+            is_well = is_alive and keeps_up
             if is_gap(elapsed, state.options):
                 peer.silence = 0.0
                 peer.health = Health(is_well)
@@ -363,11 +397,12 @@ class Autopilot:
     def _is_alive(self, peer: Peer) -> bool:
         """Whether a member has shown any sign of life since this node last looked (rule 1)."""
         state = self._state
-        if not peer.connected:
+        if not peer.connected:  # it is alive if any other member is connected to it
             reports = [other.report for other in state.peers.values() if other.report is not None]
             return any(peer.address in report.links for report in reports)
         if state.is_leader:
-            return peer.heard_at > self._observed_at - state.options.election_timeout
+            since = self._observed_at - state.options.election_timeout  # an answer may take an election timeout
+            return peer.heard_at > since
         return True  # a follower gets no answers from its peers, so the connection has to be enough
 
     def _observations(self) -> Observations:
@@ -379,7 +414,7 @@ class Autopilot:
         for address in state.members.all - {state.address}:
             peer = state.peers[address]
             other_voters = connected_voters - {address}
-            reaches_them = peer.report is not None and other_voters <= peer.report.links.keys()
+            reaches_other_voters = peer.report is not None and other_voters <= peer.report.links.keys()
             seen[address] = Observation(
                 silence=peer.silence,
                 up_to_date=address in up_to_date,
@@ -388,18 +423,20 @@ class Autopilot:
                 health=peer.health,
                 place=Place(peer.zone, peer.priority),
                 closing=peer.closing,
-                equipped=reaches_them and not peer.disk_full,
+                equipped=reaches_other_voters and not peer.disk_full,
             )
         return seen
 
     def _own_observation(self) -> Observation:
+        """Leader: return the observation of this node, which is always well and up to date."""
         fitness = self._state.fitness
         priority = DEFAULT_PRIORITY if fitness is None else fitness.priority
         place = Place(self.zone, priority)
         return Observation(up_to_date=True, voter_count=self.voter_count, place=place, closing=self.closing)
 
     def _hand_over(self, heirs: frozenset[str], pause: float) -> None:
-        """Leader: begin a transfer, unless one began less than `pause` seconds ago. Each attempt holds up writes."""
+        """Leader: begin a transfer of leadership to one of `heirs`. Does nothing if one is in progress, or began less
+        than `pause` seconds ago, because each attempt holds up writes."""
         now = self._state.clock()
         if self._transfer.target is not None or now < self._transfer_at + pause:
             return
@@ -407,11 +444,16 @@ class Autopilot:
             self._transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
-        """Append the new configuration, if a change is possible now. Returns whether it was appended."""
-        if decision is None or not self._state.is_leader or self._level() < AUTOPILOT_LEVEL:
+        """Leader: append the decision's configuration, if a change is possible now. Returns whether it was appended.
+
+        If the change takes away this leader's own vote, it hands over instead, and leaves the change to its successor.
+        """
+        if decision is None or not self._state.is_leader:
             return False
+        if self._level() < AUTOPILOT_LEVEL:
+            return False  # some members might not be able to read the configuration
         voters = decision.members.voters
-        if self._state.address not in voters:  # rule 3
+        if self._state.address not in voters:
             self._hand_over(voters, RETRY_AFTER)
             return False
         return self._reconfiguration.try_change(self._with_record(decision))
@@ -420,8 +462,8 @@ class Autopilot:
         """Return the decision's configuration, with the decision added to its list of recent changes."""
         wanted = decision.members
         if decision.action is None or wanted.autopilot is None:
-            return wanted
-        index = self._state.log.last_index + 1
+            return wanted  # the change is not worth listing, or the configuration has no such list
+        index = self._state.log.last_index + 1  # where the configuration is about to be appended
         change = MemberChange(index, self._wall_clock(), decision.action, decision.address, decision.reason)
         changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
         autopilot = msgspec.structs.replace(wanted.autopilot, changes=changes)
@@ -430,22 +472,30 @@ class Autopilot:
     # -- closing ------------------------------------------------------------------------------------------------------
 
     def prepare_to_stop(self) -> bool:
-        """Tell the members that this node is closing, and return whether it may stop now (rule 7). The caller repeats
-        this until it may, or until the caller's time is up."""
+        """Tell the members that this node is closing, and return whether it may stop now (rule 7).
+
+        It may stop once the leader knows, and the cluster no longer needs it to move leadership or its vote. The caller
+        repeats this call until then, or until the caller's time is up.
+        """
         state = self._state
         if state.members.autopilot is None:
-            return True
+            return True  # without `discover`, no vote is moved
         if not self.closing:
-            self.closing = True
-            self.check_soon()
-            self._announce()
-            # The answer shows that the leader has read the announcement, which a closed socket might otherwise discard.
-            self._reconfiguration.ask_progress(self._on_leader_informed)
+            self._announce_closing()
         if not self._leader_knows:
             return False
         if not self._sees_majority():
             return True  # nothing can be changed, so waiting would not help
         return not self._is_needed(state.members.autopilot)
+
+    def _announce_closing(self) -> None:
+        """Tell all peers that this node is closing, and find out when the leader has read that."""
+        self.closing = True
+        self.check_soon()
+        self._announce()
+        # Any request will do: its answer shows that the leader has read the announcement, which was sent before it.
+        # If this node closed its socket earlier, the announcement might be discarded.
+        self._reconfiguration.ask_progress(self._on_leader_informed)
 
     def _on_leader_informed(self, reply: object) -> None:
         """Called when the leader has answered after the announcement, or when no leader can answer."""
@@ -456,14 +506,16 @@ class Autopilot:
         state = self._state
         members = state.members
         if not state.may_be_voter:
-            return False
+            return False  # it has no vote
         if members.index > state.commit_index:
             return True  # the change in progress may need its vote
         if state.is_leader and self._heirs():
-            return True
+            return True  # there is a voter to hand over to
         if len(members.voters) > autopilot.voter_count:
-            return bool(self._staying() & members.all)  # it has a successor, and is about to be demoted
-        return bool(self._staying() & members.standbys)  # one of these can become its successor
+            # Its successor has been promoted. It waits for its own demotion, unless no other member is staying.
+            return bool(self._staying() & members.all)
+        # It has no successor yet. It waits for one if there is a standby that could be promoted.
+        return bool(self._staying() & members.standbys)
 
     def _staying(self) -> frozenset[str]:
         """Return the peers that are running, and are not closing."""
@@ -479,16 +531,18 @@ class Autopilot:
     # -- nodes that call ----------------------------------------------------------------------------------------------
 
     def on_non_member(self, node_id: str, voter_count: int) -> bool:
-        """Leader: add a node that has called again if it was forgotten. Returns whether a change was made. If it can't
-        be made now, it is made when the node calls again."""
+        """Leader: handle a call from a node that is not a member. If it is a forgotten member, add it again. Returns
+        whether that change was made. If it can't be made now, it is tried again when the node next calls."""
         decision = take_back(self._state.members, node_id, voter_count)
         return self._carry_out(decision)
 
     def on_newcomer(self, name: str, node_id: str) -> str:
-        """Leader: work towards removing the member with this name, at whose address a new node wants to join (rule 5).
-        Returns why the new node must ask again."""
+        """Leader: handle a new node that wants to join at the address of the member `name` (rule 5).
+
+        That member is taken out only if it is gone, and the leader's own call to the address reaches the new node. This
+        takes several requests, so the result is always the reason why the new node must ask again.
+        """
         state = self._state
-        now = state.clock()
         peer = state.peers.get(name)
         address = state.address_of(name)
         if peer is None or self._node_id_at is None or not is_gone(peer.connected, peer.silence):
@@ -496,28 +550,39 @@ class Autopilot:
                 f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it "
                 "once it has stopped. If both are meant to run, give each its own address"
             )
-        preface = f"{address} is a member already, with another disk than this node's. The leader {state.own_address}"
+        activity = self._continue_replacing(name, address, node_id, self._node_id_at)
+        return (
+            f"{address} is a member already, with another disk than this node's. The leader {state.own_address} "
+            f"{activity}"
+        )
+
+    def _continue_replacing(self, name: str, address: str, node_id: str, node_id_at: NodeIdAt) -> str:
+        """Take the next step in replacing a member: call its address, and take the member out if the new node answers
+        there. If not, call again. Returns what the leader is doing, as a sentence without its subject."""
+        now = self._state.clock()
         callback = self._callbacks.get(address)
         if callback is None:
-            callback = _Callback(self._node_id_at(address), now, obstacle="is checking who runs at that address")
+            callback = _Callback(node_id_at(address), now, obstacle="is checking who runs at that address")
             self._callbacks[address] = callback
-            return f"{preface} {callback.obstacle}"
+            return callback.obstacle
         if callback.call.done() and callback.is_recent(now):
             decision = self._decide_after(callback, name, node_id)
             if decision is not None:
                 self._carry_out(decision)
-                return f"{preface} removes that member first, for which a majority of the other voters must answer"
+                return "removes that member first, for which a majority of the other voters must answer"
         if callback.may_be_repeated(now):
-            self._callbacks[address] = _Callback(self._node_id_at(address), now, callback.obstacle)
-        return f"{preface} {callback.obstacle}"
+            self._callbacks[address] = _Callback(node_id_at(address), now, callback.obstacle)
+        return callback.obstacle
 
     def _decide_after(self, callback: _Callback, name: str, node_id: str) -> Decision | None:
-        """Return the change that makes way for the new node, if the call has reached it. Otherwise note why not."""
+        """Return the change that takes out the member `name`, if the finished call has reached the new node. Otherwise
+        return None, and leave the reason in `callback.obstacle`."""
         try:
             reached = callback.call.result()
         except ReplidictError as error:
             callback.obstacle = f"replaces it once it can reach this node there: {error}"
             return None
+        # The newcomer is told this only if `replace_disk` returns None.
         callback.obstacle = "reaches a different node than this one at that address"
         may_move = self._level() >= MOVING_LEVEL
         return replace_disk(self._state.members, name, node_id, reached, may_move)
@@ -525,10 +590,11 @@ class Autopilot:
     # -- logging ------------------------------------------------------------------------------------------------------
 
     def on_committed(self, members: MemberSet) -> None:
-        """Log the automatic changes that are new in a committed configuration, and prepare for the next one."""
+        """Handle a committed configuration: log its new automatic changes, notice if it has turned `discover` off, and
+        look for the next change at once."""
         before = self.logged
         if members.index <= before.index:
-            return
+            return  # it has been handled already
         self.logged = members
         self.check_soon()  # a vote moves in two changes, and the second should follow at once
         if members.autopilot is None and before.autopilot is not None:
@@ -539,7 +605,8 @@ class Autopilot:
                 logger.log(level, "%s: %s", self._state.own_address, self._state.with_addresses(change.reason))
 
     def _on_discover_dropped(self) -> None:
-        """Forget the silence and health of the peers, which may no longer be updated."""
+        """Log that the cluster no longer uses `discover`, and reset the peers' silence and health, which may not be
+        updated any more."""
         for peer in self._state.peers.values():
             peer.silence = 0.0
             peer.health = Health()

@@ -71,7 +71,11 @@ Round = Generator[Ask | Join, Any, None]
 
 
 class Newcomer:
-    """A node that is not a member yet. Only the node's thread may call the methods."""
+    """A node that is not a member yet. It joins the cluster that it finds, or founds one with other new nodes.
+
+    To found one, a node proposes a `Founding`, and needs a *promise* from every node that it has found. A promise binds
+    a node until the proposer has *withdrawn* that proposal. Only the node's thread may call the methods.
+    """
 
     def __init__(
         self,
@@ -111,18 +115,20 @@ class Newcomer:
     # -- answering ----------------------------------------------------------------------------------------------------
 
     def report(self) -> NodeReport:
-        """Return this node's report."""
+        """Return what this node tells other new nodes: who it is, which addresses it knows, and what it has promised
+        and withdrawn."""
         promises = self._promises
         known = set(self._listed)
         for founding in promises.given:
             known.update(founding.founders)
-        withdrawn = promises.proposed  # all of this node's proposals, except for one that is in progress (rule 3)
+        # Proposals are numbered from 1. This node has withdrawn all of its own, except for one that is in progress.
+        withdrawn = promises.proposed
         if self._proposing:
             withdrawn -= 1
         return NodeReport(
             node_id=self._node_id,
             address=self._address,
-            cluster_id="",
+            cluster_id="",  # it is not a member of any cluster
             known=sorted(known),
             lookup_error=self._lookup_error,
             voter=self._voter,
@@ -134,9 +140,11 @@ class Newcomer:
         )
 
     def answer(self, founding: Founding | None) -> NodeReport:
-        """Promise to a founding if the rules allow it. Returns this node's report, which lists its promises."""
+        """Answer another node with this node's report. If that node proposes a `founding`, first promise to it if
+        possible. The report lists this node's promises, so it shows the proposer whether it has got one."""
         if founding is not None and founding not in self._promises.given:
-            self._release({founding.proposer: founding.number - 1})  # a proposal withdraws the earlier ones
+            # A new proposal shows that its proposer has withdrawn all of its earlier ones.
+            self._release({founding.proposer: founding.number - 1})
             if may_promise(self.report(), founding):
                 self._store(given=[*self._promises.given, founding])
         return self.report()
@@ -149,15 +157,19 @@ class Newcomer:
             self._promises = promises
 
     def _release(self, withdrawn: Mapping[str, int]) -> None:
-        """Drop the promises to withdrawn foundings. `withdrawn` maps node ids to `NodeReport.withdrawn`."""
+        """Drop the promises to withdrawn foundings. `withdrawn` maps each proposer's id to the number of the last
+        proposal that it has withdrawn."""
         self._store(given=outstanding(self._promises.given, withdrawn))
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
     def round(self, listed: list[str], lookup_error: str, objection: Callable[[], str | None] = lambda: None) -> Round:
-        """Make one attempt to become a member. `listed` is what `discover=` stands for at the moment, and
-        `lookup_error` says why that may be incomplete. `objection` returns what else a founding has to wait for, or
-        None. A round must end before the next one begins."""
+        """Make one attempt to become a member: ask all known addresses, and then enter a cluster that was founded with
+        this node, join an existing one, or propose to found one. If that fails, `waiting_for` says why.
+
+        `listed` is what `discover=` stands for at the moment, and `lookup_error` says why that may be incomplete.
+        `objection` returns what else a founding has to wait for, or None. A round must end before the next one begins.
+        """
         self._listed = listed
         self._lookup_error = lookup_error
         answers = yield from self._survey()
@@ -165,12 +177,9 @@ class Newcomer:
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
         self._release(withdrawn)
         self._note_clusters(answers)
-        cluster_ids = set(self._clusters.values())
-        if len(cluster_ids) > 1:  # rule 7
-            self.in_conflict = list(self._clusters)
-            self.waiting_for = f"an operator, because {two_clusters(self._clusters)}. This node joins neither"
+        self._note_conflict()
+        if self.in_conflict:
             return
-        self.in_conflict = []
         if founding := self._founded(reports):
             self._enter(self._as_founder(founding))
         elif members := _members_in(answers):
@@ -182,10 +191,12 @@ class Newcomer:
             yield from self._propose(list(answers), nodes, withdrawn)
 
     def _survey(self) -> Generator[Ask, Answers, dict[str, NodeReport | str]]:
-        """Ask every address that this node knows, and every address that the nodes there know (rule 1)."""
+        """Ask every address that this node knows, then those that the new nodes there know, and so on (rule 1). Returns
+        the report from each address, or the reason why there is none."""
         answers: dict[str, NodeReport | str] = {self._address: self.report()}
         while unasked := sorted(addresses_known_to(answers.values()) - answers.keys()):
             if len(answers) + len(unasked) > ADDRESSES_MAX:
+                # Give up. One address without a report is enough to prevent a founding, and shows the reason.
                 answers[unasked[0]] = f"not asked, because the nodes know more than {ADDRESSES_MAX} addresses"
                 break
             new_answers = yield Ask(unasked)
@@ -203,15 +214,26 @@ class Newcomer:
         for address, found_in in list(self._found_in.items()):
             is_member = bool(self._clusters[address])
             is_recent = self._rounds - found_in <= SILENT_ROUNDS
-            if address not in answers or not is_member or not is_recent:
+            is_still_listed = address in answers
+            if not (is_still_listed and is_member and is_recent):
                 del self._clusters[address]
                 del self._found_in[address]
 
+    def _note_conflict(self) -> None:
+        """Update `in_conflict`. A node that has found several clusters joins none, and waits for help (rule 7)."""
+        cluster_ids = set(self._clusters.values())
+        if len(cluster_ids) > 1:
+            self.in_conflict = list(self._clusters)
+            self.waiting_for = f"an operator, because {two_clusters(self._clusters)}. This node joins neither"
+        else:
+            self.in_conflict = []
+
     def _founded(self, reports: list[NodeReport]) -> Founding | None:
-        """Return the founding that names this node as a founder and has succeeded, if there is one (rule 4)."""
+        """Of the foundings to which this node has promised, return the one that makes it a founder, and that a report
+        shows to have succeeded (rule 4). Returns None if there is none."""
         given = self._promises.given
         for position, founding in enumerate(given):
-            later = given[position + 1 :]
+            later = given[position + 1 :]  # the promises that this node has given since
             is_founder = self._node_id in founding.founders.values()
             if is_founder and any(proves_success(report, founding, later) for report in reports):
                 return founding
@@ -226,9 +248,10 @@ class Newcomer:
         return InitialState(founding.cluster_id, self._node_id, members)
 
     def _join(self, members: list[str]) -> Round:
-        """Ask one member to admit this node. The members take turns, because one of them may be cut off."""
+        """Ask one member to admit this node, and enter the cluster if it does. Each attempt asks the next member,
+        because one of them may be cut off."""
         member = members[self._joins % len(members)]
-        self._store(joining=self._clusters[member])  # rule 6
+        self._store(joining=self._clusters[member])  # from now on, this node promises to no founding (rule 6)
         waiting_for = f"the cluster of {member} to admit this node"
         if self._joins == 0:  # later attempts keep showing why the last one failed
             self.waiting_for = waiting_for
@@ -240,31 +263,44 @@ class Newcomer:
             self.waiting_for = f"{waiting_for}: {admitted}"
 
     def _propose(self, addresses: list[str], nodes: dict[str, NodeReport], withdrawn: dict[str, int]) -> Round:
-        """Try to found a cluster with these nodes, which are keyed by id."""
+        """Try to found a cluster, unless this node should leave that to others, or an earlier founding is still open.
+
+        `addresses` are all those that were asked. `nodes` has the reports from there, and `withdrawn` the number of the
+        last proposal that each node has withdrawn, both by node id.
+        """
         if not self._voter:
             self.waiting_for = "the nodes that may vote to found the cluster"
             return
         places = {node_id: Place(node.zone, node.leader_priority) for node_id, node in nodes.items() if node.voter}
         count = wanted_voters(nodes.values())
-        chosen = choose_voters([self._node_id], count, places)
-        best = choose_voters([], count, places)
-        is_badly_placed = weakness(chosen.values()) > weakness(best.values())
-        if is_badly_placed and self._deferred < DEFERRED_ROUNDS:  # rule 8
+        chosen = choose_voters([self._node_id], count, places)  # the proposer must be a founder
+        if self._should_defer(chosen, count, places):
             self._deferred += 1
             self.waiting_for = "a node with a better zone or leader_priority to found the cluster"
             return
-        founders = {nodes[node_id].address: node_id for node_id in chosen}
-        number = self._promises.proposed + 1
-        founding = Founding(self._new_cluster_id(), self._node_id, number, addresses, sorted(nodes), founders)
+        founding = self._next_founding(addresses, nodes, chosen)
         if obstacle := _earlier_founding(founding, nodes, withdrawn):
             self.waiting_for = obstacle
             return
-        self._store(proposed=number)  # rule 3
+        self._store(proposed=founding.number)  # so that even after a crash, this node reports it as withdrawn (rule 3)
         self._proposing = True
         try:
             yield from self._collect_promises(founding, nodes)
         finally:
             self._proposing = False
+
+    def _should_defer(self, chosen: Mapping[str, Place], count: int, places: Mapping[str, Place]) -> bool:
+        """Whether to leave the founding to others for another round, because the voters would be placed better without
+        this node than `chosen` are. It does so for at most `DEFERRED_ROUNDS` rounds (rule 8)."""
+        best = choose_voters([], count, places)
+        is_badly_placed = weakness(chosen.values()) > weakness(best.values())
+        return is_badly_placed and self._deferred < DEFERRED_ROUNDS
+
+    def _next_founding(self, addresses: list[str], nodes: dict[str, NodeReport], voter_ids: Iterable[str]) -> Founding:
+        """Return this node's next proposal: a new cluster with these voters, to which all `nodes` must promise."""
+        founders = {nodes[node_id].address: node_id for node_id in voter_ids}
+        number = self._promises.proposed + 1
+        return Founding(self._new_cluster_id(), self._node_id, number, addresses, sorted(nodes), founders)
 
     def _collect_promises(self, founding: Founding, nodes: dict[str, NodeReport]) -> Round:
         """Ask one node after the other for its promise, and become a member if all of them give it (rule 2)."""
@@ -307,27 +343,39 @@ def wanted_voters(reports: Iterable[NodeReport]) -> int:
 
 
 def obstacle_to_founding(answers: Answers) -> str | None:
-    """Return what a founding has to wait for (rules 1 and 6), or None. No answer may be from a member."""
+    """Return what a founding has to wait for, as the end of a sentence, or None if nothing is in its way.
+
+    Every address must have answered, no node may have a problem, and enough of them must want a vote (rule 1). The
+    caller has checked that no answer is from a member of a cluster.
+    """
     reports = _reports_in(answers)
     silent = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
     if silent:
         return f"an answer from {_listing(silent)}, without which no cluster is founded"
     for report in reports:
-        if report.lookup_error:
-            return f"discover= on {report.address}: {report.lookup_error}"
-        if report.promises.joining:
-            return (
-                f"a member of the cluster that {report.address} has begun to join. If that cluster is gone for good, "
-                f"stop {report.address} and empty its directory"
-            )
-        there = answers[report.address]
-        if isinstance(there, NodeReport) and there.node_id != report.node_id:
-            return f"an operator, because two nodes go by the address {report.address}: give each its own address="
-    voters = {report.node_id: report.address for report in reports if report.voter}
+        if obstacle := _obstacle_at(report, answers):
+            return obstacle
+    voters = {report.node_id: report.address for report in reports if report.voter}  # a node counts once, by its id
     wanted = wanted_voters(reports)
     if len(voters) < wanted:
         found = _listing(sorted(voters.values())) or "none"
         return f"more nodes: voter_count={wanted} needs {wanted} that may vote, and discover= has found {found}"
+    return None
+
+
+def _obstacle_at(report: NodeReport, answers: Answers) -> str | None:
+    """Return what a founding has to wait for because of one node, or None: its lookup has failed, it has begun to join
+    a cluster (rule 6), or another node answers at the address that it gives as its own."""
+    if report.lookup_error:
+        return f"discover= on {report.address}: {report.lookup_error}"
+    if report.promises.joining:
+        return (
+            f"a member of the cluster that {report.address} has begun to join. If that cluster is gone for good, "
+            f"stop {report.address} and empty its directory"
+        )
+    there = answers[report.address]
+    if isinstance(there, NodeReport) and there.node_id != report.node_id:
+        return f"an operator, because two nodes go by the address {report.address}: give each its own address="
     return None
 
 
@@ -337,16 +385,18 @@ def outstanding(given: list[Founding], withdrawn: Mapping[str, int]) -> list[Fou
 
 
 def may_promise(report: NodeReport, founding: Founding) -> bool:
-    """Whether the node with this report may promise to a founding (rules 1, 2 and 6). Its list of addresses may have
-    changed since the proposer asked."""
-    return (
-        report.node_id in founding.nodes
-        and founding.proposer in founding.founders.values()
-        and not report.promises.joining
-        and not report.lookup_error
-        and set(report.known) <= set(founding.addresses)
-        and all(supersedes(founding, other) for other in report.promises.given)
-    )
+    """Whether the node with this report may promise to a founding (rules 1, 2 and 6)."""
+    is_asked = report.node_id in founding.nodes
+    proposer_is_founder = founding.proposer in founding.founders.values()
+    if not is_asked or not proposer_is_founder:
+        return False
+    if report.promises.joining:
+        return False  # it has begun to join an existing cluster
+    # The node's list of addresses may have changed since the proposer asked. A cluster might be running at a new one.
+    proposer_has_asked_all = not report.lookup_error and set(report.known) <= set(founding.addresses)
+    if not proposer_has_asked_all:
+        return False
+    return all(supersedes(founding, earlier) for earlier in report.promises.given)
 
 
 def has_promised(answer: NodeReport | str, node_id: str, founding: Founding) -> bool:
@@ -355,24 +405,33 @@ def has_promised(answer: NodeReport | str, node_id: str, founding: Founding) -> 
 
 
 def supersedes(new: Founding, old: Founding) -> bool:
-    """Whether a node may promise to `new` although `old` was not withdrawn (rule 5). The addresses of the founders of
-    `old` have answered, because they are in `NodeReport.known`."""
+    """Whether a node that has promised to `old`, which was never withdrawn, may still promise to `new` (rule 5).
+
+    It may if the proposer of `old` has lost its disk, and so can't withdraw, unless a majority of the founders of `old`
+    is gone, too: those might be running as a cluster elsewhere. A founder is gone if it is not among the nodes of
+    `new`, because the proposer of `new` has had an answer from every founder's address.
+    """
     gone = set(old.founders.values()) - set(new.nodes)
     majority_is_gone = 2 * len(gone) > len(old.founders)
     return old.proposer in gone and not majority_is_gone
 
 
 def proves_success(report: NodeReport, founding: Founding, later: list[Founding]) -> bool:
-    """Whether a report shows that `founding` has succeeded. If this node has also promised to `later` foundings, which
-    would supersede it, the report must show that those can never succeed (rule 5)."""
+    """Whether another node's report shows that `founding` has succeeded, so that this node may enter that cluster.
+
+    `later` are the foundings to which this node has promised since. Any of them would supersede `founding`, so the
+    report must also show that none of them can ever succeed (rule 5).
+    """
     if report.cluster_id == founding.cluster_id:
         # The reporter has become a member, so no founding that needs its promise can succeed.
         return all(report.node_id in other.nodes for other in later)
+    # A node joins only a cluster that it has found running. But that says nothing about the later foundings.
     return report.promises.joining == founding.cluster_id and not later
 
 
 def two_clusters(clusters: Mapping[str, str]) -> str:
-    """Return the text for several clusters. `clusters` maps addresses to cluster ids."""
+    """Return the message that tells an operator that several clusters were found, and what to do. `clusters` maps
+    addresses to cluster ids."""
     descriptions = []
     for cluster_id in sorted(set(clusters.values())):
         addresses = sorted(address for address in clusters if clusters[address] == cluster_id)
@@ -394,9 +453,11 @@ def _earlier_founding(new: Founding, nodes: Mapping[str, NodeReport], withdrawn:
 
 
 def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, NodeReport]) -> str:
-    """Return what to wait for, because `promiser` has promised to a founding that has not ended."""
+    """Return what to wait for, as the end of a sentence, because `promiser` has promised to a founding that has neither
+    succeeded nor been withdrawn. `nodes` are those that have answered, by id."""
     proposer = next(address for address, node_id in founding.founders.items() if node_id == founding.proposer)
-    if founding.proposer in nodes:
+    proposer_has_answered = founding.proposer in nodes
+    if proposer_has_answered:
         return f"{proposer} to finish founding the cluster"
     return (
         f"the node that began to found a cluster at {proposer}, where another node answers now. If its disk is lost "

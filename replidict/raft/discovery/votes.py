@@ -87,18 +87,24 @@ class Decision(NamedTuple):
 
 
 def next_health(health: Health, is_well: bool, elapsed: float, replace_after: float) -> Health:
-    """Return the health of a member, `elapsed` seconds after this node last looked (rule 1)."""
+    """Return the health of a member, `elapsed` seconds after this node last looked.
+
+    Its time of trouble grows while it is not well, and goes on growing until it has been well for a while. Only then is
+    it reset. So a member that crashes in a loop stays in trouble (rule 1).
+    """
     if not is_well:
         return Health(is_well=False, well_for=0.0, trouble=health.trouble + elapsed)
     well_for = health.well_for + elapsed
     stable_after = min(STABLE_MAX, replace_after / 4)
-    if health.trouble and well_for < stable_after:
+    is_still_recovering = health.trouble > 0 and well_for < stable_after
+    if is_still_recovering:
         return Health(is_well=True, well_for=well_for, trouble=health.trouble + elapsed)
     return Health(is_well=True, well_for=well_for, trouble=0.0)
 
 
 def weakness(places: Iterable[Place]) -> Weakness:
-    """Return a key by which the best placement of the votes sorts first (rule 6)."""
+    """Return a sort key for voters in these places, by which the best placement comes first: the one that is spread
+    most evenly over the zones, and then the one with the highest priorities (rule 6)."""
     places = list(places)
     zones = Counter(place.zone for place in places)
     return Weakness(
@@ -108,9 +114,14 @@ def weakness(places: Iterable[Place]) -> Weakness:
 
 
 def choose_voters(first: list[str], count: int, places: Mapping[str, Place]) -> dict[str, Place]:
-    """Return the nodes in `first`, and the best of the others, until there are `count` (rule 6). Keys are node ids."""
+    """Choose `count` voters among the nodes in `places`, which is keyed by node id, and return their places.
+
+    The nodes in `first` are always chosen. The others are added one at a time: each time the one that gives the best
+    placement, and of several, the one with the lowest id (rule 6).
+    """
     chosen = {node_id: places[node_id] for node_id in first}
     while len(chosen) < min(count, len(places)):
+        # Many nodes share a place, so each place is rated only once.
         weakness_with = {place: weakness([*chosen.values(), place]) for place in set(places.values())}
         candidates = places.keys() - chosen.keys()
         ranked = [(weakness_with[places[candidate]], candidate) for candidate in candidates]
@@ -120,7 +131,12 @@ def choose_voters(first: list[str], count: int, places: Mapping[str, Place]) -> 
 
 
 class Votes:
-    """The decision about the votes, for one configuration and one set of observations."""
+    """Decides on the next promotion or demotion, for one configuration and one set of observations.
+
+    A *standby* is a learner that may be given a vote. It is *ready* if it is up to date and not closing. A voter is
+    *lost* if it was closed, or has been unwell for long. To *move* a vote is to promote a standby, and then demote a
+    running voter. A method that returns `Decision | None` returns None if it has nothing to do.
+    """
 
     def __init__(
         self, members: MemberSet, voter_count: int, seen: Observations, leader: str, replace_after: float, now: float
@@ -143,7 +159,8 @@ class Votes:
             return self._demote_lost() or self._demote_closing() or self._finish_move()
         if len(self._voters) < self._voter_count:
             if self._promotion_raises_majority():
-                return self._demote_lost() or self._fill_vacancy()  # rule 3
+                # Demote first, or the larger majority would depend on the new voter while a lost one still counts.
+                return self._demote_lost() or self._fill_vacancy()
             return self._fill_vacancy()
         return self._demote_lost() or self._succeed_closing() or self._begin_move()
 
@@ -156,7 +173,7 @@ class Votes:
         return self._was_closed(member) or (self._is_troubled(member) and not member.health.is_well)
 
     def _was_closed(self, member: Observation) -> bool:
-        is_connected = member.voter_count is not None
+        is_connected = member.voter_count is not None  # it is known only over a connection
         return member.closing and not is_connected
 
     def _is_troubled(self, member: Observation) -> bool:
@@ -181,13 +198,15 @@ class Votes:
         return self._demote(address, self._what_ails(self._seen[address]))
 
     def _replaceable(self) -> set[str]:
-        """Return the lost voters that need no successor, or for which a standby is ready (rule 3)."""
+        """Return the lost voters that may be demoted now: they need no successor, or a standby is ready (rule 3)."""
         if len(self._voters) > self._voter_count:
-            return self._lost
+            return self._lost  # there are too many voters anyway
         if not self._ready:
             return set()
-        if all(self._is_troubled(self._seen[standby]) for standby in self._ready):
-            # These only replace a closed voter, or two members that crash in a loop would take turns for ever.
+        all_standbys_are_troubled = all(self._is_troubled(self._seen[standby]) for standby in self._ready)
+        if all_standbys_are_troubled:
+            # Such a standby replaces only a voter that was closed. Otherwise, two members that crash in a loop would
+            # pass the vote back and forth for ever.
             return {address for address in self._lost if self._was_closed(self._seen[address])}
         return self._lost
 
@@ -200,14 +219,18 @@ class Votes:
         return f"it had not been up to date and stable for {member.health.trouble:.0f} s"
 
     def _demote_closing(self) -> Decision | None:
+        """Demote a voter that is closing, if possible not the leader."""
         if not self._closing:
             return None
-        return self._demote(min(self._closing, key=self._leader_last), "it was closing")
+        address = min(self._closing, key=self._leader_last)
+        return self._demote(address, "it was closing")
 
     def _finish_move(self) -> Decision | None:
-        """After a promotion that has left a voter too many, demote the one that is needed least (rule 4)."""
-        if len(self._voters) != self._voter_count + 1 or not self._last_change_was_promotion():
-            return None
+        """After a promotion that has left a voter too many, demote one (rule 4): a failing voter if any is behind, and
+        otherwise the one without which the votes are placed best."""
+        has_one_too_many = len(self._voters) == self._voter_count + 1
+        if not has_one_too_many or not self._last_change_was_promotion():
+            return None  # the surplus has another cause, and such voters keep their votes until they are lost
         if behind := [address for address in self._voters if not self._seen[address].up_to_date]:
             return self._demote_failing(behind)
 
@@ -227,9 +250,14 @@ class Votes:
 
     def _demote_failing(self, behind: list[str]) -> Decision | None:
         """Of the voters that are not up to date, demote the one with the longest trouble, unless it may catch up."""
-        address = max(behind, key=lambda each: (self._seen[each].health.trouble, self._id(each)))
+
+        def urgency(address: str) -> tuple[float, str]:
+            return self._seen[address].health.trouble, self._id(address)
+
+        address = max(behind, key=urgency)
         member = self._seen[address]
-        if member.health.is_well or member.health.trouble < RECONNECT:
+        may_catch_up = member.health.is_well or member.health.trouble < RECONNECT
+        if may_catch_up:
             return None
         return self._demote(address, self._what_ails(member))
 
@@ -240,13 +268,17 @@ class Votes:
     # -- promotions ---------------------------------------------------------------------------------------------------
 
     def _fill_vacancy(self) -> Decision | None:
-        """Promote a standby, unless a voter is down and the larger majority would then depend on the new voter. If a
-        voter is closing, the cluster is about to depend on the standby anyway."""
+        """Promote a standby, because there are too few voters.
+
+        That is put off if a voter is down, and the cluster could then commit nothing without the new voter. It is not
+        put off if a voter is closing, because the cluster is about to depend on the standby anyway.
+        """
         count = len(self._voters)
-        well = sum(self._seen[address].health.is_well for address in self._voters)
-        new_majority = (count + 1) // 2 + 1
-        would_depend_on_standby = self._promotion_raises_majority() and well < new_majority
-        is_voter_down = well < count
+        well_count = sum(self._seen[address].health.is_well for address in self._voters)
+        count_after = count + 1
+        majority_after = count_after // 2 + 1
+        would_depend_on_standby = self._promotion_raises_majority() and well_count < majority_after
+        is_voter_down = well_count < count
         if is_voter_down and would_depend_on_standby and not self._closing:
             return None
         return self._promote_best(f"the cluster had {count} of {self._voter_count} voters")
@@ -258,7 +290,11 @@ class Votes:
         return self._promote_best(f"{min(self._closing)} was closing")
 
     def _promote_best(self, cause: str) -> Decision | None:
-        """Promote a ready standby: if possible one without trouble, then an equipped one, then the best placed."""
+        """Promote the best of the ready standbys, if there is any. `cause` says why, for the log.
+
+        In order of importance, the best one has not been in trouble for long, has room on its disk and a connection to
+        all voters, and gives the best placement together with the voters that stay.
+        """
         if not self._ready:
             return None
         seen = self._seen
@@ -273,23 +309,36 @@ class Votes:
         return self._promote(best, cause)
 
     def _begin_move(self) -> Decision | None:
-        """Promote the standby that improves the placement most, if all voters are in good health (rule 7)."""
-        seen = self._seen
-        voters = self._voters
-        if not all(seen[address].up_to_date and not seen[address].health.trouble for address in voters):
+        """Promote the standby that would improve the placement most, if it would improve it at all, and if all voters
+        are healthy (rule 7). `_finish_move` later demotes the voter that it replaces."""
+        if not all(self._is_healthy(self._seen[address]) for address in self._voters):
             return None
-        proven = sorted(filter(self._is_proven, self._ready), key=self._id)
-        if not proven:
+        address = self._best_proven_standby()
+        if address is None:
             return None
-        one_per_place = {seen[address].place: address for address in proven}  # equal places give equal placements
-        address = min(one_per_place.values(), key=lambda each: (self._best_placement_with(each), self._id(each)))
-        before = self._weakness(voters)
+        before = self._weakness(self._voters)
         after = self._best_placement_with(address)
         if after >= before:
-            return None
+            return None  # the placement would be no better
         if after.votes_per_zone < before.votes_per_zone:
             return self._promote(address, "that spreads the votes better over the zones")
         return self._promote(address, "it has a higher leader_priority than a voter")
+
+    def _is_healthy(self, member: Observation) -> bool:
+        return member.up_to_date and not member.health.trouble
+
+    def _best_proven_standby(self) -> str | None:
+        """Of the standbys that may take the vote of a running voter, return the one that gives the best placement."""
+        proven = sorted(filter(self._is_proven, self._ready), key=self._id)
+        if not proven:
+            return None
+
+        def rank(address: str) -> tuple[Weakness, str]:
+            return self._best_placement_with(address), self._id(address)
+
+        # Standbys in the same place give the same placement, so only the last of them is rated.
+        one_per_place = {self._seen[address].place: address for address in proven}
+        return min(one_per_place.values(), key=rank)
 
     def _best_placement_with(self, standby: str) -> Weakness:
         """Return the best placement that results if this standby takes the vote of one of the voters."""
@@ -297,15 +346,22 @@ class Votes:
         return min(self._weakness(with_standby - {voter}) for voter in self._voters)
 
     def _is_proven(self, address: str) -> bool:
-        """Whether a standby has been well for long enough to take the vote of a running voter (rule 7)."""
+        """Whether a standby is equipped, and has been well for long enough, to take the vote of a running voter.
+
+        That takes `replace_after`. The time doubles with each recent demotion of this standby after the first, so that
+        a member that keeps failing doesn't get a vote each time that it is back (rule 7).
+        """
         member = self._seen[address]
         if not member.equipped:
             return False
+        doublings = max(self._recent_demotions(address) - 1, 0)
+        return member.health.well_for >= self._replace_after * 2.0**doublings
+
+    def _recent_demotions(self, address: str) -> int:
+        """Return how often a member has recently lost its vote."""
         since = self._now - RECENT * self._replace_after
         recent = [change for change in self._members.changes if change.address == address and change.at > since]
-        demotions = sum(change.action == "demoted" for change in recent)
-        doublings = max(demotions - 1, 0)
-        return member.health.well_for >= self._replace_after * 2.0**doublings
+        return sum(change.action == "demoted" for change in recent)
 
     def _promote(self, address: str, cause: str) -> Decision:
         wanted = self._members.promoted(address)
