@@ -334,14 +334,20 @@ class RaftNode(DictCopy, EngineListener):
         self.withhold_copy()
         while state.last_applied < state.commit_index:
             self.engine.apply()
-        if self.store.skip_revisions(self.machine):
-            self.history.reset()  # watchers may have seen later changes, which are lost
+        self._skip_lost_revisions()
         self._end_leases_of_last_run()
         self._catch_up_if_only_voter()
-        self.history.follow()
-        self.statistics.begin_at(self.machine.revision)
+        self.history.follow()  # lets watchers see the changes that were just applied
+        self.statistics.begin_at(self.machine.revision)  # those changes don't count as new writes
         self._judge_recovered_copy()
         self._update_member_file()
+
+    def _skip_lost_revisions(self) -> None:
+        """If this node has just founded a new cluster after a loss of quorum, skip the revisions that the old cluster
+        may have given to writes that are now lost."""
+        has_skipped = self.store.skip_revisions(self.machine)
+        if has_skipped:
+            self.history.reset()  # watchers may have seen those writes
 
     def _end_leases_of_last_run(self) -> None:
         """Record this run's leases for the next run, and end those that an earlier process has left behind."""

@@ -69,13 +69,16 @@ class Addresses:
             self._record(peer, node_id, address)
 
     def _record(self, peer: Peer, node_id: str, address: str) -> None:
-        """Store a member's address, and log it if the member has moved."""
+        """Store the address at which a member was just seen, and log it if the member has moved.
+
+        An unchanged address is stored again if `RaftState.shown` gives it to another member that was also seen there,
+        because `shown` prefers the member whose address was stored last.
+        """
         state = self._state
-        name = peer.address
+        name = peer.address  # a member keeps this name when it moves
         old_address = state.address_of(name)
-        # Of two members that were last seen at one address, only one is shown there. So store the address even if it
-        # is unchanged but shown for the other one: the member that was stored last has the better claim.
-        if state.shown().get(name) != address:
+        is_shown_there = state.shown().get(name) == address
+        if not is_shown_there:
             state.store.member.set_address(node_id, address)
         if old_address != address:
             logger.info("%s: the member that was at %s is at %s now", state.own_address, old_address, address)

@@ -534,8 +534,9 @@ class Superseded:
         self._waiting_since = -inf  # since when this node has had a valid notice and no leader (rule 2)
 
     def on_notice(self, notice: SupersedeRequest) -> None:
-        """Handle one of the notices that the founder of the new cluster keeps sending. This node abstains from
-        elections, and stops for good if it still has no leader after `LEADERLESS_TIMEOUTS` election timeouts.
+        """Handle one of the notices that the founder of the new cluster keeps sending. This node stops for good if
+        it still has no leader after `LEADERLESS_TIMEOUTS` election timeouts. Until then it abstains from elections,
+        unless it has had a leader since it started.
 
         Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises
         `RemovedError`, or `StorageError` if the note in its directory can't be written.

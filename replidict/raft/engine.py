@@ -465,8 +465,8 @@ class Engine:
     def enter(self) -> None:
         """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
         self._use_stored_configuration()
-        self.autopilot.logged = self.state.members
-        self.replicated_log.follow_configuration()
+        self.autopilot.logged = self.state.members  # don't report the changes from before this node was a member
+        self.replicated_log.follow_configuration()  # connects to the other members
         self.needs_full_step = True
 
     def _use_stored_configuration(self) -> None:
@@ -572,22 +572,20 @@ class Engine:
         """Handle a peer's report that it knows this node's address under another node id: this node may have lost its
         disk.
 
-        If this node is the only founder of its cluster, it has founded a second cluster on an empty disk, so it stops.
-        If it is one of several founders and its log is empty, it neither stands for election nor votes: together with
-        another founder that lost its disk, it could form a majority. In all other cases it keeps running, because the
-        peer's information may be stale: the peer may have been offline when this node legitimately replaced another at
-        the same address.
-
+        The peer's information may be stale: it may have been offline when this node legitimately replaced another at
+        the same address. So the report counts only while this node has the configuration that it was founded with.
         Raises `StorageError` if this node must stop.
         """
         members = self.state.members
         has_founding_members = members.index == 0
         if not has_founding_members:
             return
-        is_only_founder = members.voters == {self.address} and members.autopilot is None
-        if is_only_founder:
+        is_only_founder = members.voters == {self.address}
+        uses_discover = members.autopilot is not None  # then an address may pass from one node to another
+        if is_only_founder and not uses_discover:
             self._stop_as_second_cluster(witness)
         if self.log.last_index == 0:
+            # Stay out of elections: together with another founder that lost its disk, this node could form a majority.
             self.refused_by = witness
             self.elections.abstain(until=inf)
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight

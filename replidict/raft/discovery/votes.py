@@ -292,8 +292,8 @@ class Votes:
     def _promote_best(self, cause: str) -> Decision | None:
         """Promote the best of the ready standbys, if there is any. `cause` says why, for the log.
 
-        In order of importance, the best one has not been in trouble for long, has room on its disk and a connection to
-        all voters, and gives the best placement together with the voters that stay.
+        In order of importance, the best one has not been in trouble for long, is `equipped`, and gives the best
+        placement together with the voters that stay.
         """
         if not self._ready:
             return None
@@ -329,16 +329,17 @@ class Votes:
 
     def _best_proven_standby(self) -> str | None:
         """Of the standbys that may take the vote of a running voter, return the one that gives the best placement."""
-        proven = sorted(filter(self._is_proven, self._ready), key=self._id)
-        if not proven:
-            return None
+        proven = [address for address in self._ready if self._is_proven(address)]
+
+        # Standbys in the same place give the same placement. So rate only one per place: the one with the highest id.
+        standby_at: dict[Place, str] = {}
+        for address in sorted(proven, key=self._id):
+            standby_at[self._seen[address].place] = address
 
         def rank(address: str) -> tuple[Weakness, str]:
             return self._best_placement_with(address), self._id(address)
 
-        # Standbys in the same place give the same placement, so only the last of them is rated.
-        one_per_place = {self._seen[address].place: address for address in proven}
-        return min(one_per_place.values(), key=rank)
+        return min(standby_at.values(), key=rank, default=None)
 
     def _best_placement_with(self, standby: str) -> Weakness:
         """Return the best placement that results if this standby takes the vote of one of the voters."""
