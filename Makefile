@@ -6,7 +6,9 @@ PYTHON ?= $(shell for each in $(PYTHONS); do $$each $(IS_RECENT) && echo $$each 
 SEEDS ?= 100
 VENV := .venv
 BIN := $(VENV)/bin
-IS_USABLE = $(shell $(BIN)/python $(IS_RECENT) && echo yes)
+# When the system upgrades its Python, the environment's still starts, but looks for packages in a folder that is missing.
+HAS_PACKAGES := -c 'import os, sys, sysconfig; sys.exit(not os.path.isdir(sysconfig.get_path("purelib")))'
+IS_USABLE = $(shell $(BIN)/python $(IS_RECENT) && $(BIN)/python $(HAS_PACKAGES) && echo yes)
 READY := $(VENV)/.ready
 BYTECODE := $(VENV)/.bytecode
 LOCK := constraints.txt
@@ -100,7 +102,7 @@ lock:
 		$(addprefix --group=,dev smoke docs release install) \
 		--no-annotate --custom-compile-command 'make lock' --output-file $(LOCK)
 
-# An environment whose Python is too old or gone is replaced.
+# An environment whose Python is too old, upgraded or gone is replaced.
 define create_venv
 $(if $(shell $(or $(PYTHON),false) $(IS_RECENT) && echo found),,$(error Found no Python 3.11 or newer. Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python))
 $(PYTHON) -m venv $(if $(IS_USABLE),,--clear) $(VENV)
