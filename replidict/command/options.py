@@ -272,13 +272,13 @@ def _url_settings(text: str) -> dict[str, Any]:
 def _check_names(url: str, settings: dict[str, Any]) -> None:
     """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
     run with all rights."""
-    from replidict.contrib.url_slips import CREDENTIALS, NAMES, meant_by, unknown_setting
+    from replidict.contrib.url_slips import CREDENTIALS, NAMES, meant_by, unknown_setting, without_archive_options
 
     for name in sorted(settings.keys() - NAMES):
         if "token" in name.lower() or meant_by(name) in CREDENTIALS:
             raise click.UsageError(unknown_setting(name, url))
         warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
-    own = re.sub(r"\barchive=[^&#?]*://[^&#]*", "", url)  # an archive's URL may have a token of its own
+    own = without_archive_options(url)
     if re.search(r"\Wtoken(_file)?=[^&]", own) and not settings.keys() & {"token", "token_file"}:
         raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
 

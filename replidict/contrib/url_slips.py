@@ -31,6 +31,13 @@ _EXACT = ("secret", "prefix", "copy", "leader", "archive")
 
 _BURIED = re.compile(r"[?;&,\s](\w+)=")
 
+_ARCHIVE_WITH_OPTIONS = re.compile(r"\barchive=(?!file\b)[\w+.-]{2,}(:|%3[Aa])[^&#?]*\?[^&#]*")
+
+
+def without_archive_options(url: str) -> str:
+    """Leave out an archive whose URL has options of its own, such as a token. A folder has none."""
+    return _ARCHIVE_WITH_OPTIONS.sub("", url)
+
 
 def warn_of_slips(url: str) -> None:
     """Issue a `UserWarning` for each slip in a URL."""
@@ -60,10 +67,9 @@ def _slips(url: str) -> Iterator[str]:
     for name in _EXACT:
         if re.search(rf"(^|&){name}=[^&]*\+", parts.query):
             yield f"a + in {name}= is read as a space in replidict's URL: write %2B for a plus sign, or %20 for a space"
-    for piece in (parts.path, *parts.query.split("&")):
-        if not piece.startswith("archive="):  # that has a URL of its own
-            for name in NAMES.intersection(_BURIED.findall(piece)):
-                yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
+    for piece in (parts.path, *without_archive_options(parts.query).split("&")):
+        for name in NAMES.intersection(_BURIED.findall(piece)):
+            yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
 
 
 def adds_up(name: str, texts: list[str]) -> bool:

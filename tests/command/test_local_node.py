@@ -187,7 +187,16 @@ def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
 @pytest.mark.filterwarnings("default:.*replidict's URL")
 @pytest.mark.parametrize(
     "rest",
-    ["?tokenfile=t", "?TOKEN=t", "?secretfile=s", "?prefix=#&token_file=t", "&token=t", "?archive=backups?token=t"],
+    [
+        "?tokenfile=t",
+        "?TOKEN=t",
+        "?secretfile=s",
+        "?prefix=#&token_file=t",
+        "&token=t",
+        "?archive=backups?token=t",
+        "?archive=file:///backups?token=t",
+        "?archive=s3://bucket/dict;token=t",
+    ],
 )
 def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
     """It would have all rights."""

@@ -137,6 +137,7 @@ def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
         ("?path=/e", {}, "path= is ignored"),
         ("?prefix=a/?ttl=5", {"prefix": "a/?ttl=5"}, "ttl= is read as a part of what precedes it"),
         ("&ttl=5", {"path": "/d&ttl=5"}, "ttl= is read as a part of what precedes it"),
+        ("?archive=old?ttl=5", {"archive": "old?ttl=5"}, "ttl= is read as a part of what precedes it"),
     ],
 )
 def test_a_slip_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
