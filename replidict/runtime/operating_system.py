@@ -176,12 +176,12 @@ def open_secret(path: Path) -> FileIO:
 if sys.platform == "win32":
 
     def _keep_from_other_users(path: str) -> None:
-        """Allow only this user, the system and administrators to use a file, which is created if necessary (rule 5).
-        A file system without permissions, such as exFAT, ignores that."""
+        """Allow only this user, the file's owner, the system and administrators to use a file, which is created if
+        necessary (rule 5). A file system without permissions, such as exFAT, ignores that."""
         import ctypes
         from ctypes import byref, c_void_p
 
-        kernel = ctypes.WinDLL("kernel32")
+        kernel = ctypes.WinDLL("kernel32", use_last_error=True)
         security = ctypes.WinDLL("advapi32", use_last_error=True)
         kernel.CreateFileW.restype = c_void_p
 
@@ -196,17 +196,22 @@ if sys.platform == "win32":
             user = ctypes.c_wchar_p()
             check(security.ConvertSidToStringSidW(c_void_p(token_user[0]), byref(user)))
             allocated.callback(kernel.LocalFree, user)
-            rules = f"D:P(A;;FA;;;{user.value})(A;;FA;;;SY)(A;;FA;;;BA)"
+            # S-1-3-4 is the file's owner, such as a service, which an administrator's command must not lock out.
+            rules = f"D:P(A;;FA;;;{user.value})(A;;FA;;;S-1-3-4)(A;;FA;;;SY)(A;;FA;;;BA)"
             permissions = c_void_p()
             check(security.ConvertStringSecurityDescriptorToSecurityDescriptorW(rules, 1, byref(permissions), None))
             allocated.callback(kernel.LocalFree, permissions)
             attributes = (c_void_p * 3)(struct.calcsize("3P"), permissions, None)  # SECURITY_ATTRIBUTES
-            # A new file has its permissions from the start, or another user could open it first, and keep it open.
-            handle = kernel.CreateFileW(path, 0, 0, attributes, _WINDOWS_CREATE_NEW, 0, None)
-            if handle == c_void_p(-1).value:  # it may have come with a copied folder; `open` reports other errors
-                security.SetFileSecurityW(path, _WINDOWS_ONLY_THESE_RULES, permissions)
-            else:
-                kernel.CloseHandle(c_void_p(handle))
+
+            def create() -> bool:
+                """Create the file with its permissions, or another user could open it first, and keep it open."""
+                handle = kernel.CreateFileW(path, 0, 0, attributes, _WINDOWS_CREATE_NEW, 0, None)
+                return handle != c_void_p(-1).value and bool(kernel.CloseHandle(c_void_p(handle)))
+
+            # A file that came with a copied folder has that folder's permissions, and this user may not be its owner.
+            if not create() and not security.SetFileSecurityW(path, _WINDOWS_ONLY_THESE_RULES, permissions):
+                Path(path).unlink(missing_ok=True)
+                check(create())
 
 
 def lock(descriptor: int, *, shared: bool = False) -> None:

@@ -57,7 +57,7 @@ from replidict.sharing.launcher import PAUSE, NodeInProgram, NodeStart, node_com
 from replidict.sharing.offers import Offer, ValueConverter, discover_answers
 from replidict.storage.backup import Backup
 from replidict.storage.directory import Directory, InUseError, absolute
-from replidict.transport import unix
+from replidict.transport import loopback, unix
 from replidict.transport.sockets import OUT_OF_DESCRIPTORS
 
 TRY_AGAIN = 0.5
@@ -332,9 +332,10 @@ class AttachedRunner(RemoteRunner):
             sock = unix.call(self.path)
         except PermissionError as error:
             user = "a user" if sys.platform == "win32" else f"user {user_id()} now,"
+            otherwise = f". If none of them is running, you can remove {loopback.NAME}" if loopback.IS_USED else ""
             raise StorageError(
                 f"{self.path}: this process runs as {user} who may not use this directory: open the dict as the user "
-                "whose processes share it"
+                f"whose processes share it{otherwise}"
             ) from error
         except OSError:
             sock = None

@@ -9,6 +9,7 @@ import pytest
 from replidict import ReplicatedDict
 from replidict.archive.urls import place_at
 from replidict.contrib.settings import parse_url
+from replidict.runtime.operating_system import open_secret
 from replidict.testing.cluster import free_addresses
 from replidict.transport import loopback
 from tests.support.share import opened
@@ -57,8 +58,27 @@ def permitted(path):
 @pytest.mark.skipif(sys.platform != "win32", reason="other systems obey the file's mode")
 @pytest.mark.parametrize("was_copied", [False, True])
 def test_other_users_cannot_read_the_key(tmp_path, was_copied):
-    """Apart from the system and the administrators, only one user has access."""
+    """Apart from the system, the administrators and the file's owner, only one user has access."""
     if was_copied:
         (tmp_path / loopback.NAME).touch()
     with opened(tmp_path):
-        assert len(permitted(tmp_path / loopback.NAME) - {"SY", "BA"}) == 1
+        assert len(permitted(tmp_path / loopback.NAME) - {"SY", "BA", "OW", "S-1-3-4"}) == 1
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="other systems obey the file's mode")
+def test_a_file_whose_permissions_cannot_be_changed_is_replaced(tmp_path, monkeypatch):
+    """It belongs to whoever copied the folder. The key must not be written into it."""
+    load = ctypes.WinDLL
+
+    def load_refusing(name, **options):
+        library = load(name, **options)
+        library.SetFileSecurityW = lambda *arguments: 0
+        return library
+
+    monkeypatch.setattr(ctypes, "WinDLL", load_refusing)
+    copied = tmp_path / "copied"
+    copied.touch()
+    (tmp_path / loopback.NAME).hardlink_to(copied)
+    with open_secret(tmp_path / loopback.NAME) as file:
+        file.write(b"key")
+    assert copied.read_bytes() == b""

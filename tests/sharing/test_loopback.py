@@ -6,10 +6,11 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
-from replidict import ReplicatedDict, ReplidictError
+from replidict import ReplicatedDict, ReplidictError, StorageError
 from replidict.api.internals import open_provisionally
 from replidict.client import Client
 from replidict.protocol import copy_messages as msg
@@ -97,6 +98,13 @@ def test_a_process_without_the_key_cannot_attach(tmp_path, caplog):
             ReplicatedDict.attach(tmp_path, timeout=0)
         assert d.status().attached == ()
         wait_until(lambda: "does not have the key" in caplog.text, "the node has logged it")
+
+
+def test_another_users_key_is_named(tmp_path, monkeypatch):
+    """The file stays when that user's programs have ended, so the error says that it can be removed."""
+    monkeypatch.setattr(loopback, "call", Mock(side_effect=PermissionError))
+    with pytest.raises(StorageError, match=f"you can remove {loopback.NAME}"):
+        ReplicatedDict(tmp_path, share=True)
 
 
 def test_a_program_does_not_trust_whoever_has_the_port_now(tmp_path):
