@@ -10,6 +10,7 @@
 The kernel, the file system, SQLite and programs that are not written in Python remain those of Linux.
 """
 
+import _socket
 import ctypes
 import errno
 import fcntl
@@ -214,6 +215,16 @@ def get_option(original, sock, level, name, *size):
     if (level, name) == (socket.SOL_SOCKET, SO_NWRITE):
         return int.from_bytes(fcntl.ioctl(sock, LINUX_OUTQ, bytes(4)), sys.byteorder)
     return original(sock, level, name, *size)
+
+
+class BasicSocket(_socket.socket):
+    """The class from which gevent derives its own sockets."""
+
+    __slots__ = ()
+    getsockopt = socket.socket.getsockopt
+
+
+_socket.socket = BasicSocket
 
 
 @replaces(socket.socket, "shutdown")
