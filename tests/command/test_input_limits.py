@@ -93,7 +93,7 @@ def test_a_huge_container_is_refused_before_it_is_encoded():
         (["set", "k"], "", 5, "too large: the node takes 4,194,304 bytes"),
         (["set", "k", "--literal"], '"', 42, "too large: the node takes 4,194,304 bytes"),
         (["import", "-"], BEGIN, 42, "line 2: .*too much for one entry"),
-        (["import", "-"], '{"a": "', 257, "only an export may be that long"),
+        (["import", "-"], '{"a": "', 257, "neither an export nor a table"),
     ],
 )
 def test_input_that_never_ends(node, words, beginning, most, why):

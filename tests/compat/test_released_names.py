@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pickle
 import pickletools
+import sys
 import typing
 from functools import lru_cache
 from pathlib import Path
@@ -75,6 +76,8 @@ def breaks(release: str, now: dict[str, list[str]]) -> list[str]:
     """Return what a program of this release could rely on, and no longer can."""
     before = split((DATA / release / "names").read_text().splitlines())
     gone = before.keys() - now.keys() - EXPLAINED.keys()
+    if sys.platform != "linux":  # prometheus_client reads these from /proc
+        gone = {line for line in gone if not line.startswith("metric process_")}
     found = [f"gone: {line}" for line in gone if not line.startswith("required ")]
     for name in before.keys() & now.keys():
         found += [f"{name}: {argument}" for argument in refused(before[name], now[name])]
