@@ -94,6 +94,10 @@ def is_project(frame):
 class EmulatedModule(ModuleType):
     """A module of the standard library that shows the project what it has on macOS. Libraries see what it has here."""
 
+    def __new__(cls, name):
+        """The import system creates every module with `type(sys)(name)`. Those stay plain."""
+        return ModuleType(name)
+
     def __getattribute__(self, name):
         value = super().__getattribute__(name)
         if name in LINUX_ONLY and is_project(getframe(1)):
