@@ -91,6 +91,8 @@ class LastRun:
                 run.offset = last.offset
             if last.directory == run.directory:
                 run.leases = last.leases
+            # Outside Linux, an earlier release leaves the file as it is. It still shows by its entries in the log.
+            if last.directory == run.directory and self._covers(last, store):
                 run.wait_for_programs = last.wait_for_programs
         elif last is not None and last.is_closed and last.node == node and self._covers(last, store):
             self._go_on_from(last)

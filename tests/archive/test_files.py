@@ -58,7 +58,8 @@ def test_a_value_is_never_taken_for_a_stamp():
 
 def test_only_the_leader_can_stamp():
     """It stamps the first write of a second, and removes whatever a program has appended to any write."""
-    store = SimpleNamespace(format=SimpleNamespace(level=5), pins=SimpleNamespace(met_older=True))
+    member = SimpleNamespace(pins=SimpleNamespace(met_older=True))
+    store = SimpleNamespace(file=SimpleNamespace(format=SimpleNamespace(level=5)), member=member)
     stamper = Stamper(store, lambda: 7, lambda: STAMP.time)
     forged = stamped(cmd.encode(BATCH), STAMP._replace(time=4e9))
     assert [stamp_of(stamper(forged, 1)) for _ in range(2)] == [STAMP, None]

@@ -69,7 +69,8 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
 
     def profile(position: int) -> None:
         def count(frame: FrameType, event: str, argument: object) -> None:
-            counts[position] += event == "call"
+            is_emulation = frame.f_code.co_filename.endswith("sitecustomize.py")  # see tools/macos
+            counts[position] += event == "call" and not is_emulation
 
         sys.setprofile(count)
 

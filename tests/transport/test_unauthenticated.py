@@ -66,6 +66,16 @@ def test_a_slow_handshake(net: Net) -> None:
 # -- floods -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def many_descriptors():
+    """Let this process open a thousand files. macOS allows 256 by default."""
+    resource = pytest.importorskip("resource")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 1024), hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
 @pytest.mark.parametrize(
     ("mode", "source", "silent", "slowness"),
     [
@@ -74,6 +84,7 @@ def test_a_slow_handshake(net: Net) -> None:
         pytest.param("secret", "127.0.0.1", False, 4, id="from its own, in its name"),
     ],
 )
+@pytest.mark.usefixtures("many_descriptors")
 def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: bool, slowness: int) -> None:
     """Eight connections per millisecond are more than a node keeps. A member still gets in, even if it polls its
     sockets only every few milliseconds. If the flood comes from another host, the member gets in within a second."""
