@@ -14,8 +14,9 @@ import pytest
 from replidict.machine import commands as cmd
 from replidict.options import Options
 from replidict.protocol.peer_messages import AddMember, AppendEntries
-from tests.simulator import Result, simulate
+from tests.simulator import Result, run_under_faults, simulate
 from tests.simulator.__main__ import main, show, summary
+from tests.simulator.clients import Workload
 from tests.simulator.disk import disk_of
 from tests.simulator.failover_scenarios import a_leader_without_power_is_missed_in_time
 from tests.simulator.member_scenarios import change, made
@@ -47,8 +48,10 @@ def test_no_seed_breaks_a_promise() -> None:
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_quiet_cluster_answers_everything(nodes: int) -> None:
-    """Without faults, every write is acknowledged, and the first leader leads to the end."""
+def test_a_quiet_cluster_answers_everything(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without faults, every write is acknowledged within two seconds, and the first leader leads to the end."""
+    # A seed may combine slow disks and links with callers that give up after 0.3 seconds.
+    monkeypatch.setattr(run_under_faults, "Workload", lambda **drawn: Workload(**drawn | {"timeout": (2.0, 2.0)}))
     result = simulate(12, nodes=nodes, changing=False, seconds=20, kinds=["clock rate"])
     assert result.violation is None, show(result, 100)
     assert not result.counts["mixed"], "another seed: an upgrade is a restart"
