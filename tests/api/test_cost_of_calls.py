@@ -24,14 +24,14 @@ MUST_GROW = {
     "_sync(d).queues()": "It lists every queue.",
     "await do(d.quotas())": "It lists every quota.",
     "await do(d.set_quota(name(n), 10**6, evict=True))": "It adds up all evicting quotas, for its warning.",
-    "d.status()": "Without a copy, it counts the program's own watches.",
 }
 
 PACKAGE = re.escape(str(Path(replidict.__file__).parent))
 COUNTED = re.compile(
-    rf"{PACKAGE}.(api|machine|operations|schedules|server.feeds|copy.(key_ranges|usage|watch_history))"
+    rf"{PACKAGE}.(api|machine(?!.key_runs)|operations|schedules|server.feeds|copy.(key_ranges|usage|watch_history))"
 )
-"""The code that handles keys. The work of the rest, such as heartbeats, depends on the time that a call takes."""
+"""The code that handles keys. The work of the rest, such as heartbeats, depends on the time that a call takes.
+`KeyRuns` makes one binary search for each 4,000 keys, which would count because a test makes its runs much shorter."""
 
 NOISE = 500
 """By how many lines the work of a call may differ for other reasons. Anything that it scans has more elements."""
