@@ -16,7 +16,7 @@ import pytest
 import replidict
 from replidict import ReplicatedDict
 from tests.support.clusters import STEADY, cluster, leader_of, opener_for
-from tests.support.every_call import USES, Order, administration, blocking
+from tests.support.every_call import USES, Order, administration, background_work, blocking
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +57,8 @@ class Work:
         if event in ("line", "return"):
             self._wait_for_follower()
             self._statement = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
+            if frame.f_code is background_work.__code__:  # its threads do their work during any of its statements
+                self._statement = "background work"
         return self._next_statement
 
     def _count(self, frame, event, argument):
@@ -64,7 +66,7 @@ class Work:
         return self._count
 
     def of(self, programs, d, follower, n):
-        """Run each program a few times. Return each statement's least work, because a run may fill an index."""
+        """Run each program a few times. Return the work of each statement in each run."""
         self._programs = {program.__code__ for program in programs}
         rounds = []
         for number in range(n, n + 3):
@@ -78,7 +80,7 @@ class Work:
                 sys.settrace(None)
                 self._wait_for_follower = None
             rounds.append(self._lines)
-        return {statement: min(lines[statement] for lines in rounds) for statement in rounds[0] if statement}
+        return {statement: [lines[statement] for lines in rounds] for statement in rounds[0] if statement}
 
 
 @pytest.fixture
@@ -90,8 +92,8 @@ def work():
 
 
 def grown(before, after):
-    """Return the statements whose work has grown, with both figures."""
-    pairs = {each: (before[each], after[each]) for each in before.keys() & after.keys()}
+    """Return the statements whose work has grown in every run, with both figures. A first run may fill an index."""
+    pairs = {each: (max(before[each][1:]), min(after[each])) for each in before.keys() & after.keys()}
     return {each: (old, new) for each, (old, new) in pairs.items() if new > 1.2 * old + NOISE}
 
 
@@ -161,6 +163,6 @@ def test_an_update_costs_each_watch_only_its_own_changes(tmp_path, work, kind):
                 assert all(watch.next(60) for watch in watches)
 
             watches = [stack.enter_context(d.watch(prefix=f"{count}/{number}/")) for number in range(count)]
-            return sum(work.of([deliver], d, node, 0).values())
+            return sum(map(min, work.of([deliver], d, node, 0).values()))
 
         assert work_with(480) < 6 * work_with(120)
