@@ -173,6 +173,7 @@ def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
         held_up.close()
         assert {type(each.exception()) for each in written} == {type(None), DiskFull}
         assert [each.result() for each in released] == [None] * 10
+        crowd[0].barrier()
         assert len(crowd[0].locks()) == 10
 
 
