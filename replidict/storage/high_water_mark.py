@@ -30,6 +30,9 @@ from replidict.storage import schema
 
 NAME = "mark"
 
+EXACT = 2**64 - 1
+"""The `copied_index` that says that the slots are never stale, because each change of them is synced."""
+
 _SLOT = struct.Struct("<QQQQI")  # number, term, cuts, last index, vote
 _CRC = struct.Struct("<I")
 _APPLIED = struct.Struct("<Q")
@@ -44,6 +47,8 @@ class HighWaterMark:
 
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         """Open or create the file. Raises `OSError`."""
+        self._noted: tuple[schema.Vote, int] | None = None
+        self._synced = self._noted
         self._descriptor = os.open(path, flags | BINARY, 0o600)
         try:
             self._number, self._term, self._cuts, self._last_index, self._vote = max(
@@ -86,6 +91,7 @@ class HighWaterMark:
 
     def note(self, vote: schema.Vote, last_index: int) -> None:
         """Record that this vote and the log up to `last_index` are on disk. Raises `OSError`."""
+        self._noted = vote, last_index
         number = self._number + 1
         self._number = number
         data = _SLOT.pack(number, vote.term, vote.cuts, last_index, fingerprint(vote.voted_for))
@@ -99,13 +105,16 @@ class HighWaterMark:
         write_at(self._descriptor, b"".join(data + _CRC.pack(zlib.crc32(data)) for data in records), 2 * _SECTOR)
 
     def note_wal(self, size: int, copied_index: int = 0) -> None:
-        """Durably record `wal_bytes` and `copied_index`, if they have changed. Raises `OSError`."""
-        if (size, copied_index) != (self.wal_bytes, self.copied_index):
+        """Durably record `wal_bytes` and `copied_index`, if they have changed. With `EXACT`, what `note` has recorded
+        becomes durable, too. Raises `OSError`."""
+        is_stale = copied_index == EXACT and self._noted != self._synced
+        if is_stale or (size, copied_index) != (self.wal_bytes, self.copied_index):
             self.wal_bytes = size
             self.copied_index = copied_index
             data = _WAL.pack(size, copied_index)
             write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), _WAL_AT)
             sync_descriptor(self._descriptor)
+            self._synced = self._noted
 
     def close(self) -> None:
         """Close the file. Idempotent."""

@@ -95,17 +95,17 @@ class NodeFile:
         yield
         self.db.execute("COMMIT")
         self._finish_commit()
-        self._tend_wal()
+        self._tend_wal(has_deleted=True)
 
-    def count_commit(self, size: int, *, is_small: bool) -> None:
+    def count_commit(self, size: int, *, is_small: bool, has_deleted: bool) -> None:
         """Account for about `size` bytes that were committed without `transaction`, and run a checkpoint if the
         write-ahead log is full. After a small commit, its size is looked up only if it may be full, which saves a
-        system call."""
+        system call. `has_deleted` says whether the commit has deleted log entries."""
         self._finish_commit()
         self.space.unmeasured -= size
         self._wal_due_in -= size
         if not is_small or self._wal_due_in < 0:
-            self._tend_wal()
+            self._tend_wal(has_deleted=has_deleted)
 
     def _finish_commit(self) -> None:
         self.commits += 1
@@ -131,16 +131,17 @@ class NodeFile:
 
     # -- the write-ahead log ----------------------------------------------------------------------------------------
 
-    def _tend_wal(self) -> None:
+    def _tend_wal(self, *, has_deleted: bool) -> None:
         """Let the write-ahead log run a checkpoint if it is full, and note when to ask it again."""
         if self.wal is None:
             self._wal_due_in = inf
         else:
-            self._wal_due_in = self.wal.after_commit(self.db, self.format.level)
+            self._wal_due_in = self.wal.after_commit(self.db, self.format.level, has_deleted=has_deleted)
 
     def checkpoint(self) -> bool:
         """Copy the write-ahead log to the database file, which grows and shrinks only during checkpoints. Returns False
         if a reader or a full disk prevented a complete copy. Raises `StorageError`."""
+        self._wal_due_in = 0  # the next commit may have to be recorded in the mark
         with self.writing():
             return self.wal is None or self.wal.checkpoint(self.db)
 

@@ -288,7 +288,8 @@ class Store:
             self.last_commit_entries = len(entries)
             self.last_commit_bytes = self.log.appended_bytes
             # The entries are written twice: to the log, and later to the state table.
-            file.count_commit(COMMIT_BYTES + 2 * self.last_commit_bytes, is_small=is_one_insert)
+            size = COMMIT_BYTES + 2 * self.last_commit_bytes
+            file.count_commit(size, is_small=is_one_insert, has_deleted=self.log.cut_from is not None)
             self.log.written(self.applied.index)
             member.pending = False
             if file.mark is not None:

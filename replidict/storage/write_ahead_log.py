@@ -28,6 +28,8 @@ Rules:
    that is then missing, shorter or without a header is damaged. The record is cleared before the log shrinks or is
    closed. An older release would not clear it, so it is not written while one can open the file. Another SQLite
    program may copy the log, and delete or truncate it. The database then has entries that the node never copied.
+   From a checkpoint until the next new entry, there are no such entries. So during that time, each vote and each change
+   of the log's end is synced to the mark, and the mark alone decides whether a missing or empty log held anything.
 5. Damage that leaves no trace of a later transaction looks like a torn write. Only `HighWaterMark` can detect it.
 6. The node runs every checkpoint itself, because SQLite ignores the errors of its automatic ones. After an error, the
    log stays, so that the next start copies all of it again.
@@ -67,7 +69,7 @@ from replidict.runtime.operating_system import (
 from replidict.storage import high_water_mark, schema
 from replidict.storage.damage import sqlite_code
 from replidict.storage.disk_space import NO_ROOM
-from replidict.storage.high_water_mark import HighWaterMark, read_mark
+from replidict.storage.high_water_mark import EXACT, HighWaterMark, read_mark
 
 HEADER_BYTES = 32
 """The size of the header of SQLite's write-ahead log."""
@@ -96,6 +98,19 @@ _MASK = 0xFFFFFFFF
 def wal_of(file: Path) -> Path:
     """Return the path of a database's write-ahead log."""
     return Path(f"{file}-wal")
+
+
+def size_of(file: Path) -> int:
+    """Return the size of a file, or 0 if it is missing. Raises `OSError`."""
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
+def immutable_uri(file: Path) -> str:
+    """Return a URI with which SQLite reads only this file. It takes no lock, and touches nothing beside the file."""
+    return f"{sqlite_uri(file)}?mode=ro&immutable=1"
 
 
 def check_wal(file: Path, recorded_bytes: int = 0, *, synced: bool = True) -> str | None:
@@ -173,11 +188,13 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
 def expected_size(file: Path) -> int:
     """Return the size that a database's log must have at least (rule 4). Raises `OSError`."""
     mark = read_mark(file.parent)
-    wal = wal_of(file)
     if mark is None:
         return 0
-    if (wal.stat().st_size if wal.exists() else 0) < mark.wal_bytes:
-        uri = f"{sqlite_uri(file)}?immutable=1"
+    size = size_of(wal_of(file))
+    if mark.copied_index == EXACT:
+        return mark.wal_bytes if size else 0
+    if size < mark.wal_bytes:
+        uri = immutable_uri(file)
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
             if _last_index(db) > mark.copied_index:
                 return 0
@@ -304,30 +321,46 @@ class WriteAheadLog:
         if FSYNC_STOPS_IN_CACHE and self.mark is not None:
             sync_descriptor(self._log.fileno())
 
-    def after_commit(self, db: sqlite3.Connection, level: int) -> int:
+    def after_commit(self, db: sqlite3.Connection, level: int, *, has_deleted: bool) -> int:
         """Record the log's size and run a checkpoint, if these are due. `level` is the feature level of the file.
-        Returns how many bytes may be written before the next call."""
+        `has_deleted` says whether the commit may have deleted log entries. Returns how many bytes may be written before
+        the next call."""
         frames, _ = self._committed()
         if not frames:
             return 0
-        normal = log_bytes(self._page_bytes)
-        if self.mark is not None and level >= RECORDING_LEVEL and self.mark.wal_bytes < normal:
-            # SQLite truncates a larger log to the normal size by itself.
-            self.mark.note_wal(min(os.fstat(self._log.fileno()).st_size, normal), self._copied_index)
+        if self.mark is not None and level >= RECORDING_LEVEL:
+            is_growing = self.mark.wal_bytes < log_bytes(self._page_bytes)
+            if is_growing or has_deleted or self._is_mark_exact:
+                self._record(db, self.mark)
         if frames >= FRAMES:
             self.checkpoint(db)
-        return LOOK_EVERY
+        return 0 if self._is_mark_exact else LOOK_EVERY
 
-    def _update_record(self) -> None:
-        """If the log's size is recorded, bring that record up to date. Another program may have truncated the log.
-        This hides no loss, because it also syncs the mark's last index."""
-        if self.mark is not None and self.mark.wal_bytes:
-            self.mark.note_wal(min(os.fstat(self._log.fileno()).st_size, self.mark.wal_bytes), self._copied_index)
+    @property
+    def _is_mark_exact(self) -> bool:
+        return self.mark is not None and self.mark.copied_index == EXACT
+
+    def _record(self, db: sqlite3.Connection, mark: HighWaterMark) -> None:
+        """Sync to the mark what would reveal the loss of the log, unless it is there already (rule 4)."""
+        last_index = _last_index(db)
+        if last_index > self._copied_index:
+            mark.note_wal(self._size(), self._copied_index)
+            return
+        metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact WHERE name IN ('vote', 'log_start')"))
+        mark.note(metadata["vote"], max(last_index, metadata["log_start"].index))
+        mark.note_wal(self._size(), EXACT)
+
+    def _size(self) -> int:
+        """Return the size to record. SQLite truncates a larger log to the normal size by itself. Another program may
+        have truncated it further. Recording that hides no loss, because it also syncs the mark's last index."""
+        return min(os.fstat(self._log.fileno()).st_size, log_bytes(self._page_bytes))
 
     def checkpoint(self, db: sqlite3.Connection, mode: Literal["PASSIVE", "TRUNCATE"] = "PASSIVE") -> bool:
-        """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy."""
+        """Copy the log to the database. Returns False if a reader or a full disk prevented a complete copy. Call
+        `after_commit` after the next commit."""
         self._copied_index = max(self._copied_index, _last_index(db))
-        self._update_record()
+        if self.mark is not None and self.mark.wal_bytes:
+            self._record(db, self.mark)
         try:
             busy, frames, copied = db.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.Error as error:
@@ -338,7 +371,7 @@ class WriteAheadLog:
         return not busy and bool(frames == copied)
 
     def empty(self, db: sqlite3.Connection) -> bool:
-        """Like `checkpoint`, but also truncate the log. Call `after_commit` after the next commit."""
+        """Like `checkpoint`, but also truncate the log."""
         if self.mark is not None:
             self.mark.note_wal(0)
         return self.checkpoint(db, "TRUNCATE")
@@ -352,7 +385,8 @@ class WriteAheadLog:
     def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
         """Check the committed frames on the disk, a few at a time, and yield their size. The node may write in
         between. Raises `schema.Damage`."""
-        self._update_record()
+        if self.mark is not None and self.mark.wal_bytes:
+            self.mark.note_wal(self._size(), self.mark.copied_index)
         frames, salts = self._committed()
         if not frames or self.mark is None:
             return

@@ -18,6 +18,7 @@ from replidict import Archive, Options, OutcomeUnknown, ReplicatedDict, StorageE
 from replidict.command.main import main
 from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
+from replidict.machine import commands as cmd
 from replidict.protocol.failures import pack, unpack
 from replidict.storage import high_water_mark, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
@@ -149,19 +150,54 @@ def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
             assert ("whole" if left is wal else WAL) in verdict(copy, node.everything())
 
 
-def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path):
-    """Any SQLite tool does that when it reads a killed node's file. The node's own checkpoint is no such excuse."""
+def flush(node):
+    node.store.flush()
+
+
+def append(node):
+    node.append_alone(cmd.RaiseLevel(7))
+    node.store.commit()
+
+
+def vote(node):
+    node.store.member.set_vote(node.store.member.term + 1, "another")
+    node.store.commit()
+
+
+def cut_the_log(node):
+    """Append an entry, and remove it together with the one before it."""
+    append(node)
+    node.log.truncate(node.log.last_index - 1)
+    node.store.commit()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [[], [flush], [append], [vote], [vote, vote], [vote, append], [append, vote], [cut_the_log]],
+    ids=lambda changes: "+".join(each.__name__ for each in changes),
+)
+def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch, changes):
+    """Any SQLite tool does that when it reads a killed node's file. If the log is deleted instead, that is noticed even
+    after a power cut, unless the node has acknowledged nothing since its own checkpoint."""
+    synced = []
+    mark = tmp_path / "n" / "mark"
+    monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
     with rig(tmp_path / "n", log_retain=100) as node:
         raised(node, 7).put("k", 1)
+        append(node)
         node.store.checkpoint()
-        durable = (tmp_path / "n" / "mark").read_bytes()
-        node.put("k", 2)
-        read, lost = (image(tmp_path / "n", tmp_path / name) for name in ("read", "lost"))
-        execute(read / FILE_NAME, "SELECT * FROM log")
-        assert not (read / WAL).exists() and verdict(read, node.everything()) == "whole"
-        (lost / WAL).unlink()
-        (lost / "mark").write_bytes(durable)
-        assert "is missing" in verdict(lost, node.everything())
+        for change in changes:
+            change(node)
+        everything = node.everything()
+        read, lost, short = (image(tmp_path / "n", tmp_path / name) for name in ("read", "lost", "short"))
+        for each in (lost, short):
+            (each / "mark").write_bytes(synced[-1])
+    execute(read / FILE_NAME, "SELECT * FROM log")
+    assert not (read / WAL).exists() and verdict(read, everything) == "whole"
+    (lost / WAL).unlink()
+    assert (verdict(lost, everything) == "whole") is (changes in ([], [flush]))
+    os.truncate(short / WAL, 32 + 2 * FRAME)
+    assert "was cut off" in verdict(short, everything)
 
 
 @pytest.mark.parametrize("then", ["nothing", "checkpoint", "background check"])
