@@ -45,7 +45,7 @@ from replidict.server.feeds.log_feed import LogFeed
 from replidict.storage.backup import Backup
 from replidict.transport import unix
 from replidict.transport.framing import frame
-from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.clusters import Dict, free_addresses, set_timeout, wait_until
 from tests.support.concurrency import in_child, run
 from tests.support.internals import copy_of
 from tests.support.processes import stop
@@ -55,6 +55,7 @@ pytestmark = pytest.mark.slow
 
 
 def role(d: Dict) -> str | None:
+    wait_until(lambda: d.status().leader is not None, "the node has reported its status")
     return d.status().sharing
 
 
@@ -432,8 +433,9 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """If too many processes share the dict, the error of the next one says so, whether it opens the dict or inherits
     it. It can attach when another process leaves."""
     monkeypatch.setattr(attached_processes, "MOST", 2)
-    with served(tmp_path / "d"), opened(tmp_path / "d", timeout=0.5) as first:
+    with served(tmp_path / "d"), opened(tmp_path / "d") as first:
         first["a"] = 1
+        set_timeout(first, 2.5)
         with opened(tmp_path / "d") as second:
             assert second["a"] == 1
             with pytest.raises(ReplidictError, match="2 processes have this dict open, and no more can share it"):

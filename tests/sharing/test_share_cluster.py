@@ -157,5 +157,6 @@ def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
         last_status = link.last_status
         assert last_status is not None
         ahead = replace(last_status.status, applied_index=last_status.status.applied_index + 1000)
-        link.last_status = msgspec.structs.replace(last_status, status=ahead)
-        assert link.fresh_as_of == float("-inf")
+        with standing_still(d):  # or the node's next report could replace this one
+            link.last_status = msgspec.structs.replace(last_status, status=ahead)
+            assert link.fresh_as_of == float("-inf")

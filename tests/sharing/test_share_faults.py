@@ -32,7 +32,16 @@ from replidict.storage import disk_space
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
-from tests.support.clusters import QUICK, Dict, free_addresses, no_descriptor_left, node_of, standing_still, wait_until
+from tests.support.clusters import (
+    QUICK,
+    Dict,
+    free_addresses,
+    no_descriptor_left,
+    node_of,
+    set_timeout,
+    standing_still,
+    wait_until,
+)
 from tests.support.concurrency import raised_by
 from tests.support.internals import copy_of, runner_of
 from tests.support.processes import stop
@@ -59,8 +68,10 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
     why. `close` returns, too."""
     with worker(tmp_path / "d", share=False) as host:
         host.do(let_attach)
-        with opened(tmp_path / "d", timeout=0.5) as d:
+        with opened(tmp_path / "d") as d:
             d["a"] = 1
+            set_timeout(d, 0.5)
+            runner_of(d).cluster._timeout = 0.5
             with stopped(host.pid):
                 with pytest.raises(ReadTimeout):
                     d.get("a", linearizable=True)
@@ -183,8 +194,9 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with worker(tmp_path / "d", address=address, share=False) as host:
         host.do(let_attach)
-        with opened(tmp_path / "d", timeout=0.5) as d:
+        with opened(tmp_path / "d") as d:
             d["a"] = 1
+            set_timeout(d, 0.5)
             host.kill()
             wait_until(lambda: d.status().leader is None, "it has noticed")
             with pytest.raises(NotCommitted, match="a process on this machine runs the node"):
@@ -200,7 +212,8 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
         host["a"] = 1
     monkeypatch.setattr(RaftNode, "_is_as_new", lambda self: False)
     with served(tmp_path / "d"), opened(tmp_path / "d") as d:
-        assert (d.status().sharing, d.status().keys) == ("attached", 1)
+        wait_until(lambda: d.status().keys == 1, "the node has reported its status")
+        assert d.status().sharing == "attached"
         assert d.backup(tmp_path / "backup").keys == 1
         with pytest.raises(ReadTimeout, match="waits for a leader to confirm"):
             d.get("a", timeout=0.1)
