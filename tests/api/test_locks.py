@@ -33,7 +33,7 @@ from replidict.api import locks
 from replidict.api.leadership import next_pause
 from replidict.copy import waiting
 from replidict.testing import Cluster
-from tests.support.clusters import Dict, cluster, standing_still, wait_until
+from tests.support.clusters import Dict, cluster, set_timeout, standing_still, wait_until
 from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupted
 
@@ -144,7 +144,8 @@ def test_locks_lists_the_holder(d: Dict) -> None:
 def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
     """If `with` can't acquire the lock within the dict's timeout, it raises `LockTimeout`, which names the holder. The
     request is withdrawn."""
-    with ReplicatedDict[str, int](tmp_path / "n", timeout=0.3) as d, d.lock("x", info="backup of the night"):
+    with ReplicatedDict[str, int](tmp_path / "n") as d, d.lock("x", info="backup of the night"):
+        set_timeout(d, 0.3)
         with pytest.raises(LockTimeout, match=r"\(this process\) backup of the night\. Try again, or wait longer"):
             d.lock("x").__enter__()
         wait_until(lambda: waiters(d, "x") == 0, "it left the line")
@@ -154,9 +155,10 @@ def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
 def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogCaptureFixture) -> None:
     """A node without a leader doesn't know who holds a lock now, so `LockTimeout` names nobody. If a release has not
     been applied when `release` returns, that is logged, and it is applied once there is a majority."""
-    with Cluster(3, timeout=0.5) as nodes, nodes[0].lock("x"):
+    with Cluster(3, timeout=60) as nodes, nodes[0].lock("x"):
         mine = nodes[2].lock("mine", ttl=600)
         assert mine.acquire(timeout=60)
+        set_timeout(nodes[2], 0.5)
         nodes.partition({0, 1}, {2})
         assert not nodes[2].lock("x").acquire(blocking=False)
         with pytest.raises(LockTimeout, match="no majority"):

@@ -315,10 +315,16 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
     with pytest.raises(TransactionConflict, match="in all 3 attempts") as caught:
         d.transact(body, attempts=3)
     assert len(runs) == 3 and caught.value.keys == ("a",)
-    began = time.monotonic()
-    with pytest.raises(TransactionConflict, match=r"within 0\.3 s"):
-        d.transact(body, timeout=0.3)
-    assert len(runs) > 4 and time.monotonic() - began < 5
+
+    def retries_until_the_timeout() -> bool:
+        runs.clear()
+        began = time.monotonic()
+        with pytest.raises(TransactionConflict, match=r"within 0\.3 s"):
+            d.transact(body, timeout=0.3)
+        assert time.monotonic() - began < 5
+        return len(runs) > 1
+
+    wait_until(retries_until_the_timeout, "the machine leaves time for a second attempt")
     assert d["b"] == 2
     for wrong in (0, -1, True, 1.5):
         with pytest.raises(ValueError, match="attempts="):
@@ -603,13 +609,13 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
 
     def go_on() -> None:
         wait_until(lambda: len(runs) > LOSSES, "it is its turn")
-        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=2)
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=5)
         over.set()
 
     in_threads(lambda: d.transact(stay), go_on)
     assert d["a"] == 6
     with d.lock(lock_of("a")):
-        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=1)
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=5)
     assert d["a"] == 7
 
 

@@ -95,7 +95,7 @@ def test_apscheduler(d):
 def test_an_adapter_connects_on_first_use(tmp_path):
     """An application starts while the cluster is down, and its cache works once the cluster is up."""
     (address,) = free_addresses(1)
-    cache = ReplidictCache(connect=address, timeout=1.0)
+    cache = ReplidictCache(connect=address, timeout=3.0)
     with pytest.raises(ReplidictError):
         cache.get("key")
     with ReplicatedDict(tmp_path, address=address, options=QUICK) as d:

@@ -132,7 +132,7 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
     replidict_cluster.heal()
     wait_until(storage.check, "the storage reaches a majority again")
     wait_until(lambda: client.get("/").status_code == 200, "it counts in the dict again", 30)
-    assert limiter.storage is not None and limiter.storage.check()
+    wait_until(limiter.storage.check, "the limiter's own storage reaches a majority, too")
 
 
 def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -30,6 +30,7 @@ from tests.support.clusters import (
     leader_of,
     node_of,
     open_member,
+    set_timeout,
     wait_for_leader,
     wait_until,
 )
@@ -212,8 +213,9 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
     back = stack.enter_context(open_member(tmp_path, addresses, number, **how))
     if share:  # opening starts a node process, which may take longer than the reads should wait
-        back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=1.0))
+        back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=60))
         wait_until(lambda: not back.wait_ready(0) and copy_of(back).link.accepted, "it has attached")
+        set_timeout(back, 1.0)
     reads: list[Callable[[], object]] = [
         lambda: back["a"], lambda: back.get("a"), lambda: back.get("a", timeout=0.1), lambda: "a" in back,
         lambda: back.versioned("a"), lambda: len(back), lambda: list(back), lambda: list(back.items()), back.snapshot,
@@ -234,6 +236,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
             assert restored == {"a": "old"}, "what it surely has"
     stack.enter_context(open_member(tmp_path, addresses, (number + 1) % 3))
     assert back.wait_ready(30)
+    set_timeout(back, 60)
     assert (back["a"], asyncio.run(back.aio.get("a")), back.transact(lambda t: t["a"])) == ("new", "new", "new")
 
 

@@ -33,7 +33,7 @@ from replidict.remote.network_link import NetworkLink
 from replidict.remote.partial_copy import PartialCopy
 from replidict.server.feeds import chunks
 from tests.support.aio import in_a_loop, until
-from tests.support.clusters import QUICK, alone, credentials, free_addresses, standing_still, wait_until
+from tests.support.clusters import QUICK, alone, credentials, free_addresses, set_timeout, standing_still, wait_until
 from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of, runner_of
 
@@ -109,7 +109,8 @@ def test_an_embedded_node_has_all_keys(tmp_path):
 
 def test_in_an_outage_copied_keys_are_read_and_others_are_not_called_missing(node, connect):
     node.set("flags/brief", 2, ttl=900)
-    d = connect("flags/", timeout=2)
+    d = connect("flags/")
+    set_timeout(d, 2)
     node.close()
     assert d["flags/a"] == 1 and "flags/none" not in d and 0 < d.ttl("flags/brief") <= 901
     assert d.scan("flags/", limit=1) == [("flags/a", 1)]
