@@ -14,8 +14,8 @@ Rules:
 7. With an access token, the copy has only what that may read. New rights take effect with the update that has their
    keys. If the token has ended or lost a right, the copy stops. Until the copy is first shown, its node may lag behind
    an update of the token, so the first rights are not final.
-8. Sending a read and receiving its answer change nothing else. So if that is all that has happened, a step is *short*,
-   and leaves the link, the leases and the writes alone.
+8. Most calls only send a read or a write, and get an update with nothing but the reply. If that is all that has
+   happened, a step is *short*, and leaves the link, the leases and the watches alone.
 """
 
 from __future__ import annotations
@@ -89,10 +89,11 @@ class PartialCopy(RemoteCopy):
             wake()
 
         self._needs_full_step = True
-        self._has_answered = False
+        self._has_replies = False
         self._was_short = False
         self._due = -inf  # when the next full step is due
-        super()._begin(machine, link, wake_for_full_step)
+        super()._begin(machine, link, wake)
+        self._wake = wake_for_full_step  # for everything but reads and writes
         self.prefixes = self._wanted
         self.mirrored_changes = MirroredChanges(machine)
         self.access = None  # a forked child may have another token
@@ -236,12 +237,18 @@ class PartialCopy(RemoteCopy):
 
     @override
     def step(self) -> None:
-        is_for_reads = self._has_answered or self.reads.new
-        self._has_answered = False
-        self._was_short = bool(is_for_reads) and not self._needs_full_step and self.link.clock() < self._due
-        if self._was_short:  # rule 8
-            self.reads.step()
+        proposals = self.proposals
+        is_for_calls = self._has_replies or proposals.waiting or self.reads.new
+        has_more = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
+        self._has_replies = False
+        if is_for_calls and not has_more and self.clock() < self._due:  # rule 8
+            self._was_short = True
+            if proposals.waiting or proposals.unsent:
+                proposals.step()
+            if self.reads.new:
+                self.reads.step()
             return
+        self._was_short = False
         self._needs_full_step = False
         if self._token_ended is not None:
             raise self._token_ended
@@ -252,11 +259,16 @@ class PartialCopy(RemoteCopy):
     @override
     def idle_until(self) -> float:
         if not self._was_short:
-            due = -inf if self._must_subscribe else super().idle_until()
-            self._due = min(due, self.link.clock() + LONGEST_PAUSE)
-        elif (connection := self.link.connection) is None or connection.dead:
+            due = -inf if self._needs_full_step or self._must_subscribe else super().idle_until()
+            self._due = min(due, self.clock() + LONGEST_PAUSE)
+            return self._due
+        connection = self.link.connection
+        if self._needs_full_step or connection is None or connection.dead:
             self._due = -inf
-        return -inf if self._needs_full_step or (self.reads.new and self.reads.waiting) else self._due
+        elif self.leases.due < self._due:  # a renewal has been answered
+            self._due = self.leases.due
+        has_calls = self.proposals.waiting or (self.reads.new and self.reads.waiting)
+        return -inf if has_calls else self._due
 
     @override
     def _hide_expired(self) -> bool:
@@ -276,24 +288,7 @@ class PartialCopy(RemoteCopy):
     @override
     def on_message(self, message: msg.ForCopy) -> None:
         if isinstance(message, msg.Effects):
-            effects = decoded(fx.decode_effects, message.effects)
-            if len(effects) == 2 and self._take_lone_answer(*effects):
-                self.link.updates += 1
-                return
-            self._needs_full_step = True
-            for effect in effects:
-                if type(effect) is fx.Page:
-                    self.reads.on_page(effect)
-                    self.link.on_part(effect.number)
-                elif type(effect) is fx.Progress:
-                    self.link.updates += 1
-                    update = self._update
-                    self._update = []
-                    self._apply_update(update, effect)
-                else:
-                    self._update.append(effect)
-            if self._update:
-                self.link.on_part(None)
+            self._on_effects(decoded(fx.decode_effects, message.effects))
             return
         self._needs_full_step = True
         if isinstance(message, msg.Granted):
@@ -361,27 +356,50 @@ class PartialCopy(RemoteCopy):
             f"because {self.feature_level.waits_for or 'its last upgrade is not finished'}"
         )
 
-    def _take_lone_answer(self, answer: fx.Effect, progress: fx.Effect) -> bool:
-        """The short path for an update that has nothing but an answer. Returns False for any other."""
-        if type(answer) is not fx.Answer or type(progress) is not fx.Progress or not self.reads.is_served:
+    def _on_effects(self, effects: list[fx.Effect]) -> None:
+        """Collect the parts of an update, and apply it when its last effect has come."""
+        for effect in effects:
+            if type(effect) is fx.Progress:
+                self.link.updates += 1
+                update = self._update
+                self._update = []
+                self._apply_update(update, effect)
+            elif type(effect) is fx.Page:
+                self.reads.on_page(effect)
+                self.link.on_part(effect.number)
+            else:
+                self._update.append(effect)
+        if self._update:
+            self.link.on_part(None)
+
+    def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
+        if progress.index < self.machine.applied_index and self.has_state:
+            raise WireError("protocol", "an update that is older than this copy")
+        if self._has_only_replies(update, progress):
+            self._apply_replies(update, progress)
+            return
+        self._needs_full_step = True
+        access = self._take_rights()
+        if self._token_ended is None:
+            self._apply_effects(update, progress, access)
+
+    def _has_only_replies(self, update: list[fx.Effect], progress: fx.Progress) -> bool:
+        """Whether an update answers some calls, and changes no key, lease, watch, setting or right (rule 8)."""
+        if not update or not self.reads.is_served or progress.is_whole or progress.system_rows is not None:
             return False
-        if self._update or self._granted or progress.is_whole or progress.system_rows is not None:
-            return False
+        return self._granted is None and self._token_ended is None and _REPLIES.issuperset(map(type, update))
+
+    def _apply_replies(self, replies: list[fx.Effect], progress: fx.Progress) -> None:
         if progress.index != self.machine.applied_index:
             self.machine.mirror({}, progress.revision)
             self._note_progress(progress)
             self._watches.on_update([], [], progress.revision)
-        self._has_answered = True
-        self.reads.on_answer(answer)
-        return True
-
-    def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
-        machine = self.machine
-        if progress.index < machine.applied_index and self.has_state:
-            raise WireError("protocol", "an update that is older than this copy")
-        access = self._take_rights()
-        if self._token_ended is None:
-            self._apply_effects(update, progress, access)
+        self._has_replies = True
+        for reply in replies:
+            if type(reply) is fx.Answer:
+                self.reads.on_answer(reply)
+            elif type(reply) is fx.BatchOutcome:
+                self.proposals.on_outcome(_outcome_of(reply))
 
     def _note_progress(self, progress: fx.Progress) -> None:
         if self._progress is not None and self._progress.destroyed != progress.destroyed:
@@ -479,6 +497,8 @@ class PartialCopy(RemoteCopy):
         super().stop(failure)
         self._watches.wake_all()
 
+
+_REPLIES = frozenset([fx.Answer, fx.BatchOutcome])
 
 _GROUPS: dict[type, type] = {fx.Removed: fx.Row, fx.SessionOutcome: fx.BatchOutcome}
 """The kinds of effect that must stay in order with another kind."""

@@ -153,6 +153,7 @@ class EffectFeed(Feed):
         self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
         # What the next update must have.
         self._has_news = True
+        self._has_changes = True  # whether the news is more than replies and the node's progress
         self._needs_whole = True
         self._resume: msg.Resume | None = None
         self._new_prefixes: list[str] = []
@@ -234,8 +235,8 @@ class EffectFeed(Feed):
         self._queries.ask(message)
 
     def answer_at_once(self, message: msg.AskQuery) -> bool:
-        """The short path for a plain read of one key: if there is nothing else to report, send an update that has only
-        the answer. Returns False if the query has to go through `ask`."""
+        """The short path for a read of one key: if there is nothing else to report, send an update that has only the
+        answer. Returns False if the query has to go through `ask`."""
         self._follow_history()
         if self._has_news or self._update is not None or not self._has_room():
             return False
@@ -302,7 +303,12 @@ class EffectFeed(Feed):
                 self._notify()
                 return
         del self._feeds.of_outcome[name]
-        self._follow(*self._sent.pop(name))
+        leases, requests = self._sent.pop(name)
+        if leases or requests:
+            self._follow(leases, requests)
+        else:
+            self._has_news = True
+            self._wake()
 
     def on_lease(self, lease: int) -> None:
         """Report that a lease has changed."""
@@ -337,7 +343,9 @@ class EffectFeed(Feed):
             self._notify()
 
     def _notify(self) -> None:
+        """Have the next update look for changes."""
         self._has_news = True
+        self._has_changes = True
         self._wake()
 
     def _follow(self, leases: list[int], requests: dict[int, str | None]) -> None:
@@ -420,21 +428,25 @@ class EffectFeed(Feed):
 
     def _begin_update(self) -> Stream:
         """Collect everything that the update needs from the present state (rule 2)."""
-        machine = self._machine
         self._follow_history()
+        changes, is_whole = self._take_changes() if self._has_changes else ([], False)
+        replies = [*self._outcomes, *self._queries.take_answers(), self._progress(is_whole)]
+        self._outcomes = []
+        self._has_news = False
+        self._index = self._machine.applied_index
+        return chain(*changes, replies)
+
+    def _take_changes(self) -> tuple[list[Iterable[fx.Effect | None]], bool]:
+        """Return what an update says about keys, watches, leases and requests, and whether that replaces the copy."""
+        self._has_changes = False
         streams, is_whole = self._keys_of_update()
         keys = self._changed_keys
         self._changed_keys = {}
-        streams.append(self._rows([item for key in keys if (item := machine.items.get(key)) is not None]))
+        streams.append(self._rows([item for key in keys if (item := self._machine.items.get(key)) is not None]))
         watches = self._changed_watches
         self._changed_watches = {}
         streams += self._events(watches)
-        rest = [*self._lease_states(), *self._standings(), *self._outcomes, *self._queries.take_answers()]
-        rest.append(self._progress(is_whole))
-        self._outcomes = []
-        self._has_news = False
-        self._index = machine.applied_index
-        return chain(*streams, rest)
+        return [*streams, self._lease_states(), [*self._standings()]], is_whole
 
     def _follow_history(self) -> None:
         """Have the taps hear of the latest changes."""

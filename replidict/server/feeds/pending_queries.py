@@ -73,7 +73,7 @@ class PendingQueries:
         query = decode_query(message.query)
         if len(self._reads) + len(self._quick) + len(self._scans) + len(self.answers) >= PENDING_MAX:
             raise WireError("protocol", "it sends queries without waiting for the answers")
-        if not message.linearizable:
+        if not message.linearizable or self._is_current():
             self._queue(number, query)
             return
 
@@ -88,23 +88,25 @@ class PendingQueries:
         read = Read(confirmed, applied=True)
         self._reads[number] = read
         try:
-            if is_current(self._node):
-                read.answer()
-            else:
-                self._node.reads.submit(read)
-                self._node.engine.needs_replication = True  # a full step is not needed
-        except ReplidictError as error:  # the node is read-only
+            self._node.reads.submit(read)
+            self._node.engine.needs_replication = True  # a full step is not needed
+        except ReplidictError as error:  # the node is read-only, or has stopped
             read.answer(error)
 
     def look_up(self, message: msg.AskQuery) -> fx.Answer | None:
-        """Answer a plain read of one key. Returns None for any other query, and for one that fails."""
-        if message.linearizable or len(message.query) > LOOKUP_BYTES:
+        """Answer a read of one key that need not wait. Returns None for any other query, and for one that fails."""
+        if len(message.query) > LOOKUP_BYTES or (message.linearizable and not self._is_current()):
             return None
         query = decode_query(message.query)
         if type(query) is not Find or len(query.keys) != 1 or query.expected is not None:
             return None
         answer = self._answer(message.number, query)
         return answer if answer.error is None else None
+
+    def _is_current(self) -> bool:
+        """Whether a linearizable read needs no word from the other members."""
+        node = self._node
+        return node.failure is None and node.read_only is None and is_current(node)
 
     def cancel(self, number: int) -> None:
         """Forget a query, if there is one with this number."""

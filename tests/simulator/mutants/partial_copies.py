@@ -141,12 +141,11 @@ def updates_have_all_copied_changes() -> Replacements:
 def lone_answers_advance_the_revision() -> Replacements:
     """On the short path, a caller gets an answer that is newer than the revision of its process."""
 
-    def take_lone_answer(self, answer, progress):
-        is_progress = isinstance(progress, fx.Progress)
-        return is_progress and original(self, answer, replace(progress, index=self.machine.applied_index))
+    def apply_replies(self, replies, progress):
+        original(self, replies, replace(progress, index=self.machine.applied_index))
 
-    original = PartialCopy._take_lone_answer
-    yield PartialCopy, "_take_lone_answer", take_lone_answer
+    original = PartialCopy._apply_replies
+    yield PartialCopy, "_apply_replies", apply_replies
 
 
 @mutant("remote_copy 2", 40, connected=True)
