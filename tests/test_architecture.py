@@ -79,13 +79,14 @@ MAY_IMPORT = {
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
 the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
 
-PURE = {"autopilot_state", "errors", "runtime.gil", "runtime.long_work", "version"}
+PURE = {"autopilot_state", "errors", "runtime.crc", "runtime.gil", "runtime.long_work", "version"}
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {
     "__future__", "abc", "array", "bisect", "builtins", "collections", "copy", "dataclasses", "datetime", "decimal",
     "enum", "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re",
     "struct", "sys", "traceback", "typing", "typing_extensions", "uuid", "zlib", "zoneinfo", "sortedcontainers",
+    "zlib_ng",
 }  # fmt: skip
 """... and from the standard library and other packages."""
 

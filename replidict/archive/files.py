@@ -28,6 +28,7 @@ from replidict.archive.places import ArchivePlace
 from replidict.archive.stamps import stamp_of
 from replidict.errors import StorageError
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.crc import crc32
 
 MAGIC = b"replidict log 1\n"
 _PLAIN = b"p"
@@ -146,13 +147,13 @@ def encode_segment(entries: Sequence[Entry], uploader: Owner | None = None) -> t
         kind = _COMPRESSED
         body = memoryview(zlib.compress(plain, zlib.Z_BEST_SPEED) + " ".join(uploader).encode())
     name = f"{entries[0].index:012d}-{entries[-1].index:012d}-{format_time(latest_time(entries))}.log"
-    return name, b"".join((MAGIC, zlib.crc32(body, zlib.crc32(kind)).to_bytes(4), kind, body))
+    return name, b"".join((MAGIC, crc32(body, crc32(kind)).to_bytes(4), kind, body))
 
 
 def is_intact(content: bytes | memoryview) -> bool:
     """Whether these bytes are a segment with the right checksum."""
     rest = memoryview(content)[len(MAGIC) + 4 :]
-    return bool(rest) and content[: len(MAGIC) + 4] == MAGIC + zlib.crc32(rest).to_bytes(4)
+    return bool(rest) and content[: len(MAGIC) + 4] == MAGIC + crc32(rest).to_bytes(4)
 
 
 def declared_size(place: ArchivePlace, file: SnapshotFile) -> int:

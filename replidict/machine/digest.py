@@ -20,12 +20,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from operator import attrgetter
 from typing import Any
-from zlib import crc32
 
 import msgspec
 from typing_extensions import override
 
 from replidict.machine.outcomes import Changes, Columns, Item, KeyChange, Session
+from replidict.runtime.crc import crc32
 from replidict.runtime.long_work import free, paced
 
 GATHER_ROWS = 2_000

@@ -11,7 +11,6 @@ from contextlib import closing
 from functools import cache
 from itertools import chain
 from typing import Any
-from zlib import crc32
 
 import msgspec
 
@@ -19,6 +18,7 @@ from replidict.autopilot_state import AutopilotState
 from replidict.machine import commands as cmd
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.peer_messages import Acknowledged, Entry
+from replidict.runtime.crc import crc32
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
 
