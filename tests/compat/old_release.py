@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import atexit
 import io
 import os
 import subprocess
 import tarfile
-from functools import cache
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -32,12 +31,26 @@ LOWER = [release for release in PEERS if EARLIER_LEVELS[release] < LEVEL][-1]
 """The latest release with a lower feature level than this one."""
 ROOT = Path(__file__).parents[2]
 PARTS = ["replidict", "tests", "docs", "README.md"]
+FOLDER = ROOT / ".venv" / "releases"
+"""Where the releases are kept, so that all workers and all runs share their compiled modules."""
 
 
-@cache
 def sources(release: str) -> Path:
     """Return a directory with the sources, tests and documentation of a release. If the release is not in the Git
     history, skip the test, or fail it in CI."""
+    tree = FOLDER / COMMITS[release]
+    if not tree.exists():
+        archived = _archive(release)
+        FOLDER.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(dir=FOLDER) as scratch, tarfile.open(fileobj=io.BytesIO(archived)) as tar:
+            unpacked = Path(scratch, "tree")
+            extract(tar, unpacked)
+            with suppress(OSError):  # another worker was faster
+                unpacked.rename(tree)
+    return tree
+
+
+def _archive(release: str) -> bytes:
     try:
         archived = subprocess.run(
             ["git", "archive", COMMITS[release], *PARTS], cwd=ROOT, capture_output=True, check=True
@@ -46,8 +59,4 @@ def sources(release: str) -> Path:
         why = getattr(error, "stderr", b"").decode(errors="replace").strip() or str(error)
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
         give_up(f"release {release} is not in the Git history: use a full clone, or `git fetch --unshallow` ({why})")
-    folder = TemporaryDirectory(prefix=f"replidict-{release}-")
-    atexit.register(folder.cleanup)
-    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as tar:
-        extract(tar, folder.name)
-    return Path(folder.name)
+    return archived.stdout
