@@ -167,11 +167,14 @@ def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0) -> None:
     """Wait until a condition is true. If it takes too long, the test fails, and the message says `what` it waited
-    for."""
-    deadline = time.monotonic() + timeout
+    for. A costly condition is checked less often, which leaves the processor to whatever is being waited for."""
+    asked = time.monotonic()
+    deadline = asked + timeout
     while not condition():
-        assert time.monotonic() < deadline, f"waited {timeout:g} s in vain until {what}"
-        time.sleep(0.005)
+        answered = time.monotonic()
+        assert answered < deadline, f"waited {timeout:g} s in vain until {what}"
+        time.sleep(0.005 + min(3 * (answered - asked), 0.045))
+        asked = time.monotonic()
 
 
 @contextmanager
