@@ -380,6 +380,7 @@ def test_no_test_imports_from_a_test_module() -> None:
     project = Path(__file__).parents[1]
     paths = [path for folder in ("tests", "tools") for path in (project / folder).rglob("*.py")]
     assert len(paths) > 100
+    paths = [path for path in paths if re.search(r"(?<!def )\b(test_\w+|conftest)\b", path.read_text())]
     wrong = [
         f"{path.relative_to(project)}: {ast.unparse(node)}"
         for path in paths

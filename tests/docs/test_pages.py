@@ -12,6 +12,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, nullcontext, redirect_stdout
 from dataclasses import fields
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from replidict import Options
 from replidict.contrib.opened import close_all
 from tests.compat import old_release
 from tests.support.clusters import wait_until
-from tests.support.pages import python_blocks
+from tests.support.pages import BLOCK, python_blocks
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +52,15 @@ def programs(text: str) -> list[str]:
     return re.findall(r"^```py\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(TREE)))
+def is_repeated(page: Path) -> bool:
+    """Whether a page is an earlier release's, and has the same Python blocks and output as the current one."""
+    current = ROOT / page.relative_to(TREE)
+    if current == page or not current.exists():
+        return False
+    return BLOCK.findall(page.read_text()) == BLOCK.findall(current.read_text())
+
+
+@pytest.mark.parametrize("page", [*filterfalse(is_repeated, PAGES)], ids=lambda page: str(page.relative_to(TREE)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
     monkeypatch.chdir(tmp_path)
