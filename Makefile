@@ -34,7 +34,8 @@ STRUCTURE := tests/test_architecture.py
 CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
 	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
-.PHONY: demo bench test test-quick test-real test-simulated test-slow lint types simulate docs release foreign-suites windows lock clean new-venv
+.PHONY: demo bench test test-quick test-real test-simulated test-slow test-slow-real test-slow-simulated
+.PHONY: lint types simulate docs release foreign-suites windows lock clean new-venv
 
 demo: $(VENV)/.package
 	$(BIN)/python -m examples.demo
@@ -53,11 +54,20 @@ test: $(READY)
 test-real: $(BYTECODE)
 	$(PYTEST) --numprocesses=3 $(BY_FILE) -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
-test-slow: $(BYTECODE)
-	$(PYTEST) --numprocesses=4 $(BY_FILE) -m slow $(call files_with,mark.slow|any_dict|dict_of_module|KINDS_BY_SPEED)
-
 test-simulated: $(BYTECODE)
 	$(PYTEST) -m "simulated and not slow" $(call files_with,mark.simulated)
+
+test-slow: $(BYTECODE)
+	$(MAKE) --jobs=2 $(SYNC) test-slow-real test-slow-simulated
+
+test-slow-real: $(BYTECODE)
+	$(PYTEST) --numprocesses=4 $(BY_FILE) -m "slow and not simulated" \
+		$(call files_with,mark.(mostly_)?slow|any_dict|dict_of_module|KINDS_BY_SPEED)
+
+# These tests only get the CPU time that others leave, so one of them may have to wait for as long as all others take.
+test-slow-simulated: $(BYTECODE)
+	nice -n 19 $(PYTEST) --numprocesses=2 --dist=worksteal -o faulthandler_timeout=2400 -m "slow and simulated" \
+		$(call files_with,mark.simulated)
 
 # Compile the tests and what they import once, instead of in all workers at the same time.
 $(BYTECODE): $(READY)

@@ -10,12 +10,14 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from replidict import ReplicatedDict
+from replidict.storage import write_ahead_log
 from tests.support.clusters import KINDS, KINDS_BY_SPEED, QUICK, Dict, Opener, alone, opener
 from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.wire import Certificates
@@ -30,10 +32,11 @@ settings.load_profile("seeded")
 STDERR = pytest.StashKey[int]()
 
 LONG_FILES = [
-    "docs/test_console_examples.py", "simulator/test_mutants.py", "compat/test_upgrade.py", "docs/test_deploy.py",
-    "storage/test_interrupted_writes.py", "api/test_typing.py", "simulator/test_discovery.py", "sharing/test_frozen.py",
-    "docs/", "chaos/", "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py",
-    "contrib/celery/", "contrib/test_patroni_failover.py",
+    "compat/test_upgrade.py", "docs/test_console_examples.py", "storage/test_interrupted_writes.py",
+    "docs/test_deploy.py", "api/test_typing.py", "sharing/test_frozen.py", "docs/", "chaos/",
+    "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py", "contrib/celery/",
+    "contrib/test_patroni_failover.py", "sharing/test_share_servers.py", "contrib/test_cached_site.py",
+    "contrib/test_tooz.py", "compat/", "api/test_cost_of_calls.py", "storage/test_damaged_member.py",
 ]  # fmt: skip
 """Files and folders below `tests/` that take much longer than their number of tests suggests."""
 
@@ -46,18 +49,46 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(lambda: os.close(config.stash[STDERR]))
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """With several workers, run the long files first, so that no worker is left alone with one at the end."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Pause garbage collection while modules are imported, which makes many objects and little garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Apply the marks `needs_copy` and `mostly_slow` before `-m` selects tests, and order the tests afterwards."""
     items[:] = filter(has_the_copy_it_needs, items)
+    mark_later_cases_as_slow(items)
+    yield
+    if hasattr(config, "workerinput"):
+        put_long_files_first(items)
+
+
+def mark_later_cases_as_slow(items: list[pytest.Item]) -> None:
+    """Of each test with the mark `mostly_slow`, leave only one case for `make test`."""
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("mostly_slow") and not item.get_closest_marker("slow"):
+            test = item.nodeid.partition("[")[0]
+            if test in seen:
+                item.add_marker("slow")
+            seen.add(test)
+
+
+def put_long_files_first(items: list[pytest.Item]) -> None:
+    """Sort the tests so that no worker is left alone with a long file at the end."""
     sizes = Counter(item.path for item in items)
 
     def rank(item: pytest.Item) -> tuple[int, int, Path]:
         listed = (number for number, name in enumerate(LONG_FILES) if item.nodeid.startswith(f"tests/{name}"))
         return next(listed, len(LONG_FILES)), -sizes[item.path], item.path
 
-    if hasattr(config, "workerinput"):
-        items.sort(key=rank)
+    items.sort(key=rank)
 
 
 def has_the_copy_it_needs(item: pytest.Item) -> bool:
@@ -108,6 +139,12 @@ def no_leaks() -> Iterator[None]:
             break
         time.sleep(0.01)
     assert not any(left), f"left behind: {left}"
+
+
+@pytest.fixture
+def cached_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compute each checksum of a write-ahead log only once, in a test that opens many copies of the same log."""
+    monkeypatch.setattr(write_ahead_log, "_checksum", lru_cache(4096)(write_ahead_log._checksum))
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.discovery import simulate
 from tests.simulator.mutants.founding import FOUNDING_MUTANTS
 
+pytestmark = pytest.mark.simulated
+
 SEEDS = 1000
 """Within this many seeds, each mutant must be detected. Most take fewer than 50."""
 

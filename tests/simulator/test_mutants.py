@@ -8,7 +8,7 @@ from tests.simulator.__main__ import find
 from tests.simulator.mutants import MUTANTS, STORY_OPTIONS, Mutant
 from tests.simulator.run_under_faults import new_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.simulated, pytest.mark.slow]
 
 STORIES = [mutant for mutant in MUTANTS.values() if mutant.scenario is not None]
 ONE_PER_STORY = list({(mutant.scenario, mutant.nodes): mutant for mutant in STORIES}.values())

@@ -17,6 +17,8 @@ from tests.simulator.bank import simulate_bank
 from tests.support.history import Operation
 from tests.support.linearizability import check
 
+pytestmark = pytest.mark.simulated
+
 
 def test_transactions_hold_under_faults() -> None:
     """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that

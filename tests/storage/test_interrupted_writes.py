@@ -152,6 +152,7 @@ def after(path: Path) -> dict[Any, Any]:
         return rig.content()
 
 
+@pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement(base: Path, kind: str) -> None:
     """If any statement fails, the store executes no other, not even when it is closed. The file can be opened again,
@@ -204,6 +205,7 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
     assert after(path) == {f"k{number}": number for number in range(20)}
 
 
+@pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
     """If any statement of an installation fails, the file contains either the old state or the whole snapshot, each

@@ -67,17 +67,17 @@ def partition_by_key(history: Iterable[Operation]) -> dict[Hashable, list[Operat
 
 def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = None, seconds: float = 60.0) -> Verdict:
     """Check `history` against a dict that contained `initial` at the start. Keys are checked one by one, unless an
-    operation spans several."""
+    operation spans several. `seconds` limits the CPU time, so the verdict doesn't depend on the machine's load."""
     operations = list(history)
     start = tuple((initial or {}).items())
-    end = time.monotonic() + seconds
+    end = time.thread_time() + seconds
     whole = any(op.kind in SPANNING for op in operations)
     parts = [operations] if whole else sorted(partition_by_key(operations).values(), key=len)
     order = list[Operation]()
     late = ""
     for number, part in enumerate(parts):
         held = start if whole else tuple(item for item in start if item[0] == part[0].key)
-        now = time.monotonic()
+        now = time.thread_time()
         search = _Search(part, held, now + (end - now) / (len(parts) - number))
         ok = search.run()
         order += search.best
@@ -91,7 +91,7 @@ def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = N
 def _explain(initial: State, search: _Search, seconds: float) -> str:
     """Draw the first return that no order explains, if there is enough time. Everything before it is linearizable."""
     returns = search.ops[: search.count]
-    limit = time.monotonic() + seconds
+    limit = time.thread_time() + seconds
     good = search.furthest
     bad = search.count
     step = 1
@@ -203,7 +203,7 @@ class _Search:
             if not candidates:
                 return True
             self.configurations += 1
-            if self.configurations % 256 == 0 and time.monotonic() > self.limit:
+            if self.configurations % 256 == 0 and time.thread_time() > self.limit:
                 return None
             rivals = tried[first, self.placed >> first, state]
             if not any(rival & used == rival for rival in rivals):
