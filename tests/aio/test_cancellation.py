@@ -220,6 +220,7 @@ SCENARIOS: list[tuple[Scenario, int]] = [
 EACH_HOW = pytest.mark.parametrize("how", ["at once", "late", "again and again"])
 
 
+@pytest.mark.mostly_slow
 @EACH_HOW
 @pytest.mark.parametrize(("scenario", "least"), SCENARIOS, ids=lambda value: getattr(value, "__name__", ""))
 def test_cancelled_wherever_it_waits(d: Dict, how: How, scenario: Scenario, least: int) -> None:

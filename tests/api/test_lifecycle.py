@@ -377,6 +377,7 @@ def forget(opening: str, then: str) -> None:
     assert "Traceback" not in ended.stderr
 
 
+@pytest.mark.mostly_slow
 def test_interpreter_exits_when_forgotten(open_dict: Opener) -> None:
     """If the program does not call `close`, the interpreter still exits, with a warning."""
     forget(in_a_program(open_dict), "d['a'] = 1")
@@ -387,6 +388,7 @@ def test_interpreter_exits_when_no_peer_is_running(tmp_path: Path) -> None:
     forget(in_a_program(partial(ReplicatedDict, tmp_path, address=address, peers=peers)), "d.status()")
 
 
+@pytest.mark.mostly_slow
 def test_forgotten_with_warnings_as_errors(open_dict: Opener) -> None:
     """If warnings are errors, a dict that the program forgot to close is closed anyway, and its directory can be opened
     again."""
@@ -405,6 +407,7 @@ print("opened again", flush=True)
     assert "ResourceWarning" in ended.stderr
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
 def test_waiting_daemon_threads_end_silently(open_dict: Opener, end: str) -> None:
     """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
@@ -458,6 +461,7 @@ print("fine")
     assert (ended.returncode, ended.stdout) == (0, "fine\n"), ended.stderr
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS[2:])  # the test above has the others
 def test_gevent_with_a_node_in_another_process(tmp_path: Path, kind: str) -> None:
     with opener(tmp_path, kind, options=QUICK, timeout=60) as open_dict:
@@ -521,6 +525,7 @@ def test_a_future_of_the_parent(any_dict: Dict) -> None:
         assert in_child(lambda: raised_by(future.result)) == repr(OutcomeUnknown)
 
 
+@pytest.mark.mostly_slow
 def test_fork_and_ordinary_exit(open_dict: Opener) -> None:
     """A child that exits normally, and so runs everything that is registered for exit, disturbs neither its parent nor
     the file."""

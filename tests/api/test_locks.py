@@ -55,6 +55,7 @@ def waiters(d: Dict, name: str) -> int:
     return max((each.waiters for each in d.locks() if each.name == name), default=0)
 
 
+@pytest.mark.slow
 def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
     """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards.
     The lease is still in use for another lock."""

@@ -118,6 +118,7 @@ def test_every_call_is_repeated():
     assert methods - set(re.findall(r"\.(\w+)\(", inspect.getsource(every_call))) == rare | with_files
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [*KINDS, "token"])
 def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     """Neither the program nor its node keeps anything of the calls of threads and coroutines."""
@@ -189,6 +190,7 @@ def fail_repeatedly(d, waits, numbers):
         list(pool.map(blocking, [attempt(wait, d, n) for wait in waits for n in numbers]))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
     """A program that keeps trying during an outage doesn't grow, and neither does its node."""

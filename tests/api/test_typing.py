@@ -205,6 +205,7 @@ def test_mypy_infers_the_types_of_views(refused: set[tuple[str, int]]) -> None:
     assert {line for program, line in refused if program == "views"} == WRONG_IN_VIEWS
 
 
+@pytest.mark.slow
 def test_pyright_infers_the_types_of_views(tmp_path: Path) -> None:
     (tmp_path / "views.py").write_text(TYPED_VIEWS)
     pyright = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, str(tmp_path / "views.py")]

@@ -87,6 +87,7 @@ def test_a_huge_container_is_refused_before_it_is_encoded():
         encode_within({"a": [[object()] * 6000] * 2}, 10_000)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("words", "beginning", "most", "why"),
     [
@@ -140,6 +141,7 @@ LITERALS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("text", "why"), LITERALS.values(), ids=LITERALS)
 def test_a_literal_past_the_limits(text, why):
     with pytest.raises(click.UsageError, match=why) as caught:

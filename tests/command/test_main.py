@@ -51,6 +51,7 @@ def test_it_is_installed(command: list[str]) -> None:
     assert done.stdout == f"replidict {version('replidict')}\n"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion(shell: str) -> None:
     """The command generates completion scripts for shells, and completes the names of its subcommands."""

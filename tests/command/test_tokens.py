@@ -95,6 +95,7 @@ def test_every_command_is_listed():
         assert ("--token-file" in options) == ("--node" in options) == (name in COMMANDS), name
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_inside_and_outside_the_prefixes(both, tmp_path, name):
     """What the token covers works, and shows nothing else. The rest ends with status 7, and changes nothing."""

@@ -28,6 +28,7 @@ with ReplicatedDict("d", archive="archive", timeout=120) as d:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_both_releases_read_and_continue_one_archive(tmp_path, release):
     """The dict was restored, so that there are snapshots as well as segments."""

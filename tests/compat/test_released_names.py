@@ -95,6 +95,7 @@ def test_nothing_is_gone(release: str) -> None:
     assert breaks(release, present()) == []
 
 
+@pytest.mark.slow
 def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of these changes is reported, and nothing else."""
 

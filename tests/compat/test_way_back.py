@@ -83,6 +83,7 @@ def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
     assert level_of(path) == 6
 
 
+@pytest.mark.slow
 @SHARES
 def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatch):
     """Its programs may be about to reconnect."""

@@ -208,6 +208,7 @@ def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
     assert len(timeouts) == 5 and sum(timeouts[1:]) <= 10
 
 
+@pytest.mark.slow
 def test_patroni_notifies_systemd_without_its_library():
     """The unit that Patroni ships has `Type=notify`."""
     program = "import patroni.daemon as p, replidict.contrib.patroni as r; r.install(); p.notify_systemd('READY=1')"
@@ -424,6 +425,7 @@ def patroni_yml(tmp_path):
     return write
 
 
+@pytest.mark.slow
 def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
     section = MEMBER | {"data_dir": str(tmp_path / "node"), "secret": SECRET}
     assert launch("replidict-patroni", "--validate-config", patroni_yml(section)) == (0, "")
@@ -435,12 +437,14 @@ def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
     assert SECRET not in output
 
 
+@pytest.mark.slow
 def test_patroni_refuses_two_stores(patroni_yml):
     status, output = launch("replidict-patroni", patroni_yml(MEMBER, etcd3={"host": "127.0.0.1:1"}))
     assert status == 1 and "Traceback" not in output
     assert output.endswith("Error: replidict: the section `etcd3` configures another store: remove one of the two\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--validate-config"]])
 def test_a_directory_that_patroni_may_delete_is_refused(patroni_yml, tmp_path, flags):
     file = patroni_yml(MEMBER | {"data_dir": str(tmp_path / "postgresql" / "replidict")})
@@ -449,6 +453,7 @@ def test_a_directory_that_patroni_may_delete_is_refused(patroni_yml, tmp_path, f
     assert not (tmp_path / "postgresql").exists()
 
 
+@pytest.mark.slow
 def test_validate_config_names_the_section_if_there_is_no_store(patroni_yml):
     file = patroni_yml(MEMBER)
     file.write_text(file.read_text().replace("replidict:", "replidct:"))
@@ -468,6 +473,7 @@ def test_closing_the_dict_at_exit_logs_no_warning(start, tmp_path, monkeypatch, 
     assert not [record for record in caplog.records if record.name == "replidict.contrib.patroni"]
 
 
+@pytest.mark.slow
 def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
     assert client("a").set_config_value('{"ttl": 45}')
     variables = {"PATRONI_REPLIDICT_CONNECT": address_of(cluster), "XDG_CONFIG_HOME": str(tmp_path)}
@@ -478,6 +484,7 @@ def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
     assert status == 1 and "secret" in output and "Traceback" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["replidict-patroni", "replidict-patronictl"])
 def test_the_launchers_say_what_to_install(command):
     for before in ("sys.modules['patroni'] = None", "import patroni.version as v; v.__version__ = '4.10.0'"):

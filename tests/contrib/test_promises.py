@@ -34,7 +34,7 @@ from tests.support.command import out
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
-pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+pytestmark = [pytest.mark.mostly_slow, pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")]
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 ONCE = RateLimitItemPerYear(1)

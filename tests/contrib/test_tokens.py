@@ -149,6 +149,7 @@ ADAPTERS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ADAPTERS)
 def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, caplog, tmp_path):
     """Each adapter takes the URL. Nothing is refused to it, even with keys of any length."""

@@ -195,6 +195,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(
     st.lists(steps, min_size=5, max_size=60),

@@ -16,6 +16,8 @@ import pytest
 from replidict import ReplicatedDict
 from tests.support.serving import ROOT
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = [sys.executable, str(ROOT / "examples" / "copy_store.py")]
 
 

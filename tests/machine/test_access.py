@@ -332,6 +332,7 @@ def outside(machine):
     return keys, {name: machine.system_rows.get(name) for name in names}, machine.sessions[1]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "4"))))
 def test_random_operations(seed):
     """Whatever a token sends, no node stops, nothing outside its prefixes changes, and its results don't depend on what

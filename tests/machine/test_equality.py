@@ -170,6 +170,7 @@ def applied(prepare: str, *flags: str, **environment: str) -> str:
     return done.stdout
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("prepare", "flags", "environment"),
     [

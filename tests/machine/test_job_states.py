@@ -237,6 +237,7 @@ OPERATIONS = st.one_of(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
 def test_counts_are_right_and_a_restart_changes_nothing(batches):
@@ -289,6 +290,7 @@ def steps_with(count):
     return steps
 
 
+@pytest.mark.slow
 def test_a_long_queue_costs_no_more_than_a_short_one():
     """Counting, unique names and taking a job take the same steps with 100,000 jobs as with 100."""
     assert steps_with(100_000) == steps_with(100)

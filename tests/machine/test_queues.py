@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -179,6 +180,7 @@ OPERATIONS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
 def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:

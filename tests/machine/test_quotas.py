@@ -189,6 +189,7 @@ def test_the_model_tries_every_operation_that_adds_data():
     assert {*map(type, growing(Random(0), prepared()))} == {*get_args(cmd.OwnOperation)} - ADD_NOTHING
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("short_runs")
 @pytest.mark.parametrize("seed", range(5))
 def test_quotas_do_what_the_model_says(seed):
@@ -346,6 +347,7 @@ def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
     assert machine.coordination.queues.count(queue) == len(machine.items) == 1
 
 
+@pytest.mark.slow
 def test_evicted_keys_leave_nothing_in_memory():
     """That includes their deadlines, which are far from due."""
     machine = prepared(cmd.SetQuota("c/", 50_000, True))

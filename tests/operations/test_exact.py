@@ -40,6 +40,7 @@ def d(dict_of_module):
     return emptied(dict_of_module)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("first", range(0, 600, 200))
 def test_no_value_changes_silently(replidict_dict, first):
     """A write warns if, and only if, its value changes. `exact=False` stores the same, and `exact=True` never changes a

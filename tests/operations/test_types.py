@@ -124,6 +124,7 @@ async def through_coroutines(a, kind, one):
     return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=2, deadline=None, phases=[Phase.generate])
 @given(data=st.data())
@@ -143,6 +144,7 @@ def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, dat
     assert [(type(each), each) for each in found] == [(type(one), one)] * len(found)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=25, deadline=None)
 @given(data=st.data())

@@ -102,6 +102,7 @@ def test_two_that_differ_go_on_and_say_so(
         assert nodes[0].get("key", linearizable=True) == "right"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("story", "nodes"), STORIES, ids=[story.__name__ for story, _ in STORIES])
 def test_who_differs_stops_and_nobody_else(story: Scenario, nodes: int, seed: int) -> None:

@@ -460,6 +460,7 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
         assert again.engine.log.last_index == made.index + 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [0.0, 3.0])
 def test_a_follower_catches_up_under_load(silent: float) -> None:
     """A follower gets a snapshot, and then the entries that were written meanwhile, even if these are many more than
@@ -499,6 +500,7 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         assert len(ahead.log) < 50
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("limited_by", ["size of the snapshot", "leader's disk"])
 def test_a_follower_without_room_does_not_fill_the_leaders_disk(
     monkeypatch: pytest.MonkeyPatch, limited_by: str

@@ -107,6 +107,7 @@ def writing(d):
         writer.result()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize("way", ["peers", "join", "discover"])
 def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):

@@ -345,6 +345,7 @@ def answers_to(client, kind, fields):
     return [next(answers)] if kind is msg.WatchRequest else list(answers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "1"))))
 def test_any_requests(both, caplog, seed):
     """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""

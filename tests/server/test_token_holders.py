@@ -407,6 +407,7 @@ FLOODS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("flood", FLOODS)
 def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, caplog, flood):
     """What it has made the node hold is then free again for the token's other processes."""
@@ -434,6 +435,7 @@ def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeyp
             assert stalled.until(lambda: False) is None and d.increment("own/n")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
 def test_random_messages(node, token, seed, caplog):
     """Whatever a holder sends, the node lives, nothing outside changes, and no hidden byte comes back."""

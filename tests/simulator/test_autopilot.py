@@ -46,6 +46,7 @@ def test_the_promotion_follows_the_demotion_at_once():
         until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", OPTIONS.heartbeat / 4)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("stop_first", "same_address"), [(False, False), (True, False), (True, True)])
 def test_a_deploy_with_default_options(stop_first, same_address):
     """The mutants' stories use a lease for reads. Here, all machines are replaced with the defaults."""
@@ -88,6 +89,7 @@ def test_any_zone_can_be_lost():
         vote_scenarios.every_zone_is_lost_in_turn(cluster)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_member_that_flaps_at_random_causes_few_changes(seed):
     with new_cluster(seed, 3, OPTIONS) as cluster:

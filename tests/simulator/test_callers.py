@@ -184,6 +184,7 @@ class Callers:
         assert self.has_faults or {"transfer", "add_up", "lock", "semaphore", "job", "value", "work"} <= {*self.done}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_callers_that_misbehave_harm_nobody(seed):
     """No caller gets an undocumented error, no lock outlives the deadlines of its transactions, and nothing is leaked.

@@ -74,6 +74,7 @@ def inject(cluster, machine, fault, clients):
     return partial(cluster.network.unblock, directions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_failover_costs_nothing(seed):
     """Besides the usual checks, no call fails, locks are kept, and watches go on, with every kind of copy. A majority
@@ -117,6 +118,7 @@ def test_a_failover_costs_nothing(seed):
         assert short_log or not any(watch.losses for watch in watches)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", [2, 8])
 def test_promises_under_all_faults(seed):
     """Whatever happens to the cluster and its members, and with every kind of copy: linearizability, each write once,

@@ -97,6 +97,7 @@ def test_a_short_hiccup_moves_nothing():
         assert term(cluster) == before
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
 def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
     """An overloaded leader writes more at once than its followers, and so would its successor. A single write is
@@ -126,6 +127,7 @@ def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
     assert "its disk takes" in caplog.text
 
 
+@pytest.mark.slow
 def test_equally_slow_members_stay():
     """Ten minutes in which all programs are busy cause no transfer."""
     with started() as (cluster, machines):
@@ -136,6 +138,7 @@ def test_equally_slow_members_stay():
         assert term(cluster) == before
 
 
+@pytest.mark.slow
 def test_a_load_that_follows_the_leader_moves_it_seldom():
     """Ten minutes cause only a handful of transfers."""
     with started() as (cluster, machines):
@@ -202,6 +205,7 @@ def test_a_node_rests_after_a_requested_transfer():
         until(cluster, lambda: leader(cluster) is preferred, "it leads again")
 
 
+@pytest.mark.slow
 def test_a_preferred_node_that_pauses_again_and_again_seldom_leads():
     """Each of its pauses as the leader costs an election. After the first one, it takes over again as usual."""
     with started([5, 1, 1]) as (cluster, (preferred, *_)):

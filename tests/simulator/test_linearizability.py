@@ -161,6 +161,7 @@ def test_executions_are_accepted(seed: int, kinds: list[str], clients: int, valu
         assert replays(verdict.order)
 
 
+@pytest.mark.slow
 @settings(max_examples=600)
 @given(st.integers(0, 2**32), st.sampled_from([KEYED, WHOLE]), st.integers(1, 4), st.integers(0, 3), st.integers(0, 3))
 def test_agrees_with_brute_force(seed: int, kinds: list[str], clients: int, values: int, unknown: int) -> None:

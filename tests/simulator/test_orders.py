@@ -83,6 +83,7 @@ class Shop:
         assert max(self.bodies.values()) > 1 and any(name.startswith("aborted") for name in self.bodies)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(2))
 def test_each_order_is_done_once_or_fails_after_max_attempts(tmp_path, seed):
     """Transactions are aborted or conflict, and some jobs raise errors or kill their worker."""

@@ -62,6 +62,7 @@ def flood(cluster, copies, factor, seconds, outcomes):
         wait(cluster, 0.1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("factor", "programs"), [(2, 0), (10, 0), (2, 8), (10, 8)])
 def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
     """The rest fails as overloaded. Locks, the leader and a quiet program are unaffected, and the backlog is gone

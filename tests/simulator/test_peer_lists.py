@@ -14,6 +14,7 @@ from tests.simulator.peer_lists import new_site, run_seed
 pytestmark = pytest.mark.simulated
 
 
+@pytest.mark.slow
 def test_mistakes_are_forgiven() -> None:
     """Whatever lists the machines are started with, no cluster is founded beside a member that has answered, and the
     correct list leads to a leader."""
@@ -22,6 +23,7 @@ def test_mistakes_are_forgiven() -> None:
             run_seed(site)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LIST_MUTANTS)
 def test_each_condition_is_needed(name: str) -> None:
     """The condition's story ends well with it, and with a second cluster or a stalled one without it."""

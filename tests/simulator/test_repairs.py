@@ -21,6 +21,7 @@ from tests.simulator.scenarios import a_leader, until
 pytestmark = pytest.mark.simulated
 
 
+@pytest.mark.slow
 def test_repairs_under_faults_lose_no_write():
     """One of three disks is damaged, or two of five."""
     counts = sum((simulate(seed) for seed in range(4)), Counter())

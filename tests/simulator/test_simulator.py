@@ -66,6 +66,7 @@ def test_without_power_only_silence_tells() -> None:
         a_leader_without_power_is_missed_in_time(cluster)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("arguments", ["12, seconds=20", "6, seconds=5, nodes=3, connected=True"])
 def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
     """The same seed gives the same trace, even if the process has another hash seed."""
@@ -80,6 +81,7 @@ def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:
     assert len(runs) == 1
 
 
+@pytest.mark.slow
 def test_members_change_while_writes_go_on() -> None:
     """Members are added, removed, and added again with new disks, while writes go on."""
     kinds = ["add a voter", "remove a follower", "remove the leader", "remove and join again"]
@@ -125,6 +127,7 @@ def test_another_seed_gives_another_run() -> None:
     assert simulate(1, seconds=5).digest != simulate(2, seconds=5).digest
 
 
+@pytest.mark.slow
 def test_a_failing_seed_replays_exactly() -> None:
     """The same seed violates the same invariant at the same step, with the same trace."""
     runs = (simulate(seed, changing=False, without="vote-for-complete-logs-only") for seed in range(25))

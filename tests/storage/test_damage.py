@@ -76,6 +76,7 @@ def size_of(file: Path) -> int:
     return len(written(file.read_bytes())) if file.name == WAL else file.stat().st_size
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:

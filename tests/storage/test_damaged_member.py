@@ -166,6 +166,7 @@ def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
     return wal[:end].ljust(len(wal), b"\0")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("ending", ["close", "kill", "power cut"])
 def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> None:

@@ -24,13 +24,13 @@ from replidict.storage.state import large_values, state_table
 from tests.support.storage import Rig, format_of, image, in_memory, odd, put, raised
 
 ERRORS: dict[str, list[Callable[[], BaseException]]] = {
-    "no memory": [MemoryError],
     "others": [
         lambda: sqlite3.OperationalError("disk I/O error"),
         lambda: OverflowError("BLOB longer than INT_MAX bytes"),
         lambda: OSError(errno.ENOSPC, "No space left on device"),
         RecursionError,
     ],
+    "no memory": [MemoryError],
     "Ctrl-C or exit": [KeyboardInterrupt, lambda: SystemExit("bad")],
 }
 """The errors of each kind, which the statements raise in turn."""
@@ -152,6 +152,7 @@ def after(path: Path) -> dict[Any, Any]:
         return rig.content()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement(base: Path, kind: str) -> None:
@@ -205,6 +206,7 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
     assert after(path) == {f"k{number}": number for number in range(20)}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:

@@ -98,6 +98,7 @@ def random_operation(rng):
     return rng.choices(*zip(*weighted, strict=True))[0]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(8))
 def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     """Restarts, snapshots and the scrubber agree with memory, wherever a merge stands and whichever steps have used the
@@ -185,6 +186,7 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
     assert finding in verdict(path, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cached_checksums")
 def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     """The bits are spread over the file, so that they hit merged rows, stale rows and records."""

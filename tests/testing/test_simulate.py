@@ -49,6 +49,7 @@ def test_a_lost_update_is_found_and_replayed() -> None:
     assert again.value.trace == failure.trace
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", RIGHT)
 def test_correct_programs_pass(name: str) -> None:
     """A single command, a transaction and a comparison of revisions lose no update, and a lock of the dict has one
@@ -57,6 +58,7 @@ def test_correct_programs_pass(name: str) -> None:
         RIGHT[name](seed)
 
 
+@pytest.mark.slow
 def test_a_double_holder_is_found() -> None:
     """A lock made with `add` has two holders if one is delayed for longer than its key lives."""
     failure = first_failure(lambda seed: simulate(LockOfAdd(), seed=seed))
@@ -301,6 +303,7 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
     assert len(failures) == 2
 
 
+@pytest.mark.slow
 def test_calls_fail_in_time_during_a_partition() -> None:
     """While the network is partitioned, calls raise `NotCommitted` and `OutcomeUnknown` within their timeouts, in
     simulated time."""

@@ -244,6 +244,7 @@ def test_a_node_process_gets_all_secrets(tmp_path):
         Client(address, security=WITH_SECRET, timeout=60).close()
 
 
+@pytest.mark.slow
 def test_three_rolling_restarts_change_the_secret(tmp_path):
     """A program that writes all the time gets no error, and each write is applied once. Then the old secret is
     refused. A program with a token stays connected throughout."""

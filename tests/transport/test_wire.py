@@ -408,6 +408,7 @@ def test_malformed_messages(body: bytes) -> None:
     assert (fresh.code, fresh.opened) == ("protocol", 0)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("mode", MODES)
 @given(seed=st.integers(0, 2**32))
 @settings(slow, max_examples=150)

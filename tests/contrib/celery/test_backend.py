@@ -16,6 +16,8 @@ from replidict.contrib.celery import waiting
 from replidict.contrib.celery.site import site_of
 from tests.contrib.celery.shop import TIMEOUT, app_for
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 4 * 2**20
 
 

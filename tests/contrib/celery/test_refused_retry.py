@@ -7,6 +7,8 @@ from celery.exceptions import Reject
 from replidict.contrib.celery import worker
 from tests.contrib.celery.shop import shop_at
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("version", "handling", "options", "state"),

@@ -13,6 +13,8 @@ from replidict.machine.access import guard
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def app(token_url):

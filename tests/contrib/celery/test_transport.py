@@ -30,6 +30,8 @@ from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
 
+pytestmark = pytest.mark.slow
+
 NEWS = Exchange("news", "fanout")
 
 

@@ -9,6 +9,8 @@ from kombu.transport import redis
 from replidict.contrib.celery import unused_settings
 from tests.contrib.celery.shop import app_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("settings", "names"),
