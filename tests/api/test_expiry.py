@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -65,6 +66,12 @@ def gone_after(d: Dict, key: str, begun: float) -> float:
     return time.monotonic() - begun
 
 
+def skip(leader: Dict, seconds: int) -> None:
+    """Move the cluster's clock forward."""
+    node = node_of(leader)
+    node.call_and_wait(lambda: node.cluster_clock.skip_to(node.cluster_clock.now() + 1000 * seconds))
+
+
 def ticks(d: Dict) -> list[int]:
     """The times in the `Tick` entries of a node's log."""
     log = node_of(d).engine.log
@@ -117,12 +124,13 @@ def test_a_counter_keeps_the_time_that_its_first_increment_gave_it(nodes: list[D
     """`increment(ttl=)` sets the ttl of a key that it creates, and doesn't change that of an existing one, also in
     transactions and for coroutines. An expired key counts as missing."""
     d = nodes[1]
-    begun = time.monotonic()
-    assert d.increment("hits", ttl=0.4) == 1
+    assert d.increment("hits", ttl=600) == 1
     assert nodes[2].increment("hits", 2, ttl=900) == 3
     assert d.transact(lambda t: t.increment("hits", ttl=900)) == 4
     assert asyncio.run(d.aio.increment("hits", ttl=900)) == 5
-    assert gone_after(d, "hits", begun) >= 0.4
+    assert 500 < (d.ttl("hits") or 0) <= 600.1
+    d.expire("hits", 0.01)
+    wait_until(lambda: "hits" not in d, "it has expired")
     assert d.transact(lambda t: (t.increment("hits", default=4, ttl=900), t.increment("hits", ttl=5))) == (5, 6)
     assert 800 < (d.ttl("hits") or 0) <= 900.1
     d["hits"] = 0
@@ -204,12 +212,13 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
         let_attach(leader)
         with ReplicatedDict[Any, Any](runner_of(leader).path, share=True) as attached:
             leader.update(a=1, z=2)
-            leader.set("k", 1, ttl=0.5)
+            leader.set("k", 1, ttl=600)
             for node in (*others, attached):
                 node.barrier()
             with pytest.raises(TransactionConflict), leader.transaction() as t:
                 assert t["k"] == 1
                 _cut(leader, others)
+                skip(leader, 601)
                 for d in (leader, attached):
                     wait_until(lambda d=d: "k" not in d, "it is hidden")  # type: ignore[misc]
                     assert (d.get("k"), d.versioned("k"), len(d), list(d)) == (None, None, 2, ["a", "z"])
@@ -242,9 +251,16 @@ def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> No
 @pytest.mark.needs_copy("it reads a ttl while the node stands still")
 def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None:
     """A linearizable read returns no expired key, even while the node's thread is busy and can't remove the key."""
-    d.set("brief", 1, ttl=0.1)
-    assert d.get("brief", linearizable=True) == 1
-    with standing_still(d):
+
+    def stands_still_in_time() -> bool:
+        held_up.close()
+        d.set("brief", 1, ttl=0.1)
+        found = d.get("brief", linearizable=True)
+        held_up.enter_context(standing_still(d))
+        return found == 1 and "brief" in d
+
+    with ExitStack() as held_up:
+        wait_until(stands_still_in_time, "the node stands still before the key has expired")
         wait_until(lambda: d.ttl("brief") == 0, "its time is over")
         with pytest.raises(ReadTimeout):
             d.get("brief", linearizable=True, timeout=0.05)
@@ -337,8 +353,7 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr("replidict.server.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
-        d.set("k", 1, ttl=1.0)
-        d.set("long", 1, ttl=900)
+        d.set("k", 1, ttl=900)
         lock = d.lock("x", ttl=900)
         assert lock.acquire()
         token = d.locks()[0].token
@@ -346,11 +361,13 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     time.sleep(1.2)
     up = time.monotonic()
     with ReplicatedDict[str, int](tmp_path / "n") as d:
-        assert "k" in d
-        assert 800 < (d.ttl("long") or 0) <= 900.1
-        assert gone_after(d, "k", begun) >= 1.0 + (up - down)
+        left = d.ttl("k") or 0
+        uptime = time.monotonic() - begun - (up - down)
+        assert 899.9 - uptime <= left <= 900.1
         with d.lock("x") as held:
             assert held.token > token
+        skip(d, 901)
+        wait_until(lambda: "k" not in d, "it has expired")
 
 
 # -- leases ------------------------------------------------------------------------------------------------------------
