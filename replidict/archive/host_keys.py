@@ -1,52 +1,190 @@
-"""Trusts an SFTP server on first use, as `StrictHostKeyChecking=accept-new` does in OpenSSH."""
+"""Checks the key of an SFTP server as OpenSSH does with `StrictHostKeyChecking=accept-new`.
+
+paramiko's own reader of `known_hosts` knows neither patterns nor markers, so it takes a listed server for a new one.
+
+Rules:
+
+1. ssh's default files are read, but not its configuration.
+2. A server is known if a line names it, even if that line's key is damaged or of another type. ssh would skip a damaged
+   line, and would take a server for new that has no certificate from its `@cert-authority`.
+3. On another port than 22, a line without a port can vouch for a server or revoke its key, but doesn't make it known.
+"""
 
 from __future__ import annotations
 
+import base64
+import os
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import paramiko
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
 
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.atomic_files import private
 
 logger = Logger(__name__)
 
+FILES = (
+    "~/.ssh/known_hosts",
+    "~/.ssh/known_hosts2",
+    "/etc/ssh/ssh_known_hosts",
+    "/etc/ssh/ssh_known_hosts2",
+    "$PROGRAMDATA/ssh/ssh_known_hosts",
+)
+"""Where ssh looks for host keys. A name that doesn't expand to an absolute path is for another system."""
+
+_REVOKED = "@revoked"
+_AUTHORITY = "@cert-authority"
+
 _unsaved: dict[str, paramiko.PKey] = {}
 """The keys that could not be written to `known_hosts`, by host. They count until this process ends."""
 
 
-class TrustOnFirstUse(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # paramiko has no types
-    """Adds the key of an unknown host to `~/.ssh/known_hosts`, so that paramiko refuses any other from then on."""
+class HostLine(NamedTuple):
+    """A line of a `known_hosts` file."""
+
+    file: Path
+    number: int
+    marker: str
+    hosts: str
+    key_type: str
+    key: str
+    """In base64."""
+
+    def names(self, name: str) -> bool:
+        """Whether this line is about a server. `name` is in lower case, and is `[host]:port` unless the port is 22."""
+        if self.hosts.startswith("|1|"):
+            with suppress(ValueError, AssertionError):  # paramiko asserts the length of the salt
+                return bool(paramiko.HostKeys.hash_host(name, self.hosts) == self.hosts)
+        patterns = self.hosts.lower().replace("[", "[[]").split(",")  # only * and ? are special
+        matching = [each for each in patterns if fnmatchcase(name, each.removeprefix("!"))]
+        return bool(matching) and not any(each.startswith("!") for each in matching)
+
+
+def _read_lines() -> Iterator[HostLine]:
+    for name in FILES:
+        file = Path(os.path.expanduser(os.path.expandvars(name)))
+        text = ""
+        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+            text = file.read_text("utf-8-sig", "replace") if file.is_absolute() else ""
+        for number, line in enumerate(text.split("\n"), 1):
+            fields = line.split()
+            if fields and not fields[0].startswith("#"):
+                marker = fields.pop(0) if fields[0].startswith("@") else ""
+                hosts, key_type, key, *_ = [*fields, "", "", ""]
+                yield HostLine(file, number, marker, hosts, key_type, key)
+
+
+def _normalized(host: str) -> str:
+    """Spell a host as ssh does: a name in lower case, and an address in its usual form."""
+    with suppress(OSError, UnicodeError):
+        return str(socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)[0][4][0])
+    return host.lower()
+
+
+class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # paramiko has no types
+    """Decides whether to trust one server. Its client must have no host keys, so that paramiko always asks."""
+
+    def __init__(self, host: str, port: int, if_unknown: paramiko.MissingHostKeyPolicy | None) -> None:
+        """By default, an unknown server is trusted, and added to `~/.ssh/known_hosts`. Raises `OSError`."""
+        self._host = _normalized(host)
+        self._name = self._host if port == 22 else f"[{self._host}]:{port}"
+        self._if_unknown = None if isinstance(if_unknown, paramiko.AutoAddPolicy) else if_unknown
+        lines = [line for line in _read_lines() if line.names(self._name) or line.names(self._host)]
+        self._revoked = {line.key: line for line in lines if line.marker == _REVOKED}
+        listed = [line for line in lines if line.marker != _REVOKED]
+        self._own = [line for line in listed if line.names(self._name)]
+        self._vouching = self._own or listed  # rule 3
+
+    def transport(self, *arguments: Any, **named: Any) -> paramiko.Transport:
+        """Return a transport that asks a server with several keys for one that can be checked."""
+        transport = paramiko.Transport(*arguments, **named)
+        options = transport.get_security_options()
+        known = {line.key_type for line in self._vouching if not line.marker}
+        if "ssh-rsa" in known:
+            known |= {"rsa-sha2-512", "rsa-sha2-256"}
+        types = sorted(options.key_types, key=lambda each: each not in known)
+        if any(line.marker == _AUTHORITY for line in self._vouching):
+            types = [f"{each}-cert-v01@openssh.com" for each in types] + types
+        options.key_types = types
+        return transport
 
     def missing_host_key(self, client: paramiko.SSHClient, hostname: str, key: paramiko.PKey) -> None:
-        """Remember the key. paramiko calls this before it sends any credentials."""
-        if (known := _unsaved.get(hostname)) is not None:
-            if known != key:
-                raise paramiko.BadHostKeyException(hostname, key, known)
+        """Raise an error unless the server is trusted. paramiko calls this before it sends any credentials."""
+        shown = {"": key.get_base64(), _AUTHORITY: _authority_of(key, self._host)}
+        for each in shown.values():
+            if each in self._revoked:
+                line = self._revoked[each]
+                raise self._refusal(f"is revoked in line {line.number} of {line.file}", "Give the server a new key")
+        if any(shown.get(line.marker) == line.key for line in self._vouching):
             return
-        line = f"{hostname} {key.get_name()} {key.get_base64()}"
-        try:
-            _add_to_known_hosts(line)
-        except (OSError, RuntimeError) as error:  # the latter if the user has no home directory
-            _unsaved[hostname] = key
-            logger.warning(
-                "the key of the SFTP server %s can't be saved (%s), so any key will be trusted after a restart. Add "
-                "this line to ~/.ssh/known_hosts: %s",
-                hostname, error, line,
-            )  # fmt: skip
-        else:
-            logger.warning("the SFTP server %s was unknown, so its key was added to ~/.ssh/known_hosts", hostname)
+        if self._own:
+            raise self._mismatch(self._own[0])
+        if self._if_unknown is not None:
+            self._if_unknown.missing_host_key(client, self._name, key)
+        elif self._name not in _unsaved:
+            _remember(self._name, key)
+        elif _unsaved[self._name] != key:
+            raise self._refusal("has changed", "If you have replaced the key yourself, restart this process")
+
+    def _mismatch(self, line: HostLine) -> OSError:
+        where = f"line {line.number} of {line.file}"
+        if line.marker:
+            remedy = "Give the server a valid certificate, or add its key to ~/.ssh/known_hosts"
+            return self._refusal(f"is not certified by the {line.marker} in {where}", remedy)
+        remedy = f"correct that line, or run `ssh-keygen -R '{self._name}' -f '{line.file}'`"
+        return self._refusal(f"has changed from the one in {where}", f"If you have replaced the key yourself, {remedy}")
+
+    def _refusal(self, problem: str, remedy: str) -> OSError:
+        return OSError(
+            f"the host key of the SFTP server {self._name} {problem}, so nothing was sent to it. Somebody may be "
+            f"intercepting the connection. {remedy}"
+        )
 
 
-def load_known_hosts(client: paramiko.SSHClient) -> None:
-    """Give a client the keys in `~/.ssh/known_hosts`. Raises `OSError` if paramiko can't read one of its lines."""
+def _authority_of(key: paramiko.PKey, host: str) -> str | None:
+    """Return the key, in base64, that has signed a server's certificate. None if it has no valid one for this host."""
+    if key.public_blob is None:
+        return None
+    text = f"{key.public_blob.key_type} {base64.b64encode(key.public_blob.key_blob).decode()}"
     try:
-        client.load_system_host_keys()
-    except paramiko.hostkeys.InvalidHostKey as error:
-        raise OSError(
-            "the SFTP server can't be verified, because a line in ~/.ssh/known_hosts is damaged or not supported. Move "
-            f"it to ~/.ssh/known_hosts2, which only ssh reads: {error.line}"
-        ) from error
+        certificate = serialization.load_ssh_public_identity(text.encode())
+        assert isinstance(certificate, serialization.SSHCertificate)
+        certificate.verify_cert_signature()
+    except (ValueError, InvalidSignature, UnsupportedAlgorithm):
+        return None
+    is_valid = (
+        certificate.type is serialization.SSHCertificateType.HOST
+        and certificate.valid_after <= time.time() < certificate.valid_before
+        and (not certificate.valid_principals or host.encode() in certificate.valid_principals)
+        and not certificate.critical_options
+    )
+    signer = certificate.signature_key().public_bytes(
+        serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
+    )
+    return signer.split()[1].decode() if is_valid else None
+
+
+def _remember(name: str, key: paramiko.PKey) -> None:
+    line = f"{name} {key.get_name()} {key.get_base64()}"
+    try:
+        _add_to_known_hosts(line)
+    except (OSError, RuntimeError) as error:  # the latter if the user has no home directory
+        _unsaved[name] = key
+        logger.warning(
+            "the key of the SFTP server %s can't be saved (%s), so any key will be trusted after a restart. Add "
+            "this line to ~/.ssh/known_hosts: %s",
+            name, error, line,
+        )  # fmt: skip
+    else:
+        logger.warning("the SFTP server %s was unknown, so its key was added to ~/.ssh/known_hosts", name)
 
 
 def _add_to_known_hosts(line: str) -> None:
@@ -57,13 +195,3 @@ def _add_to_known_hosts(line: str) -> None:
         file.seek(0)
         separator = "" if file.read()[-1:] in (b"", b"\n") else "\n"
         file.write(f"{separator}{line}\n".encode())
-
-
-def changed_key(host: str, port: int) -> OSError:
-    """Return the error for a server that has presented another key than the known one."""
-    name = host if port == 22 else f"[{host}]:{port}"
-    remedy = "restart this process" if name in _unsaved else f"run `ssh-keygen -R '{name}'` as this user"
-    return OSError(
-        f"the host key of the SFTP server {name} has changed, so nothing was sent to it. Somebody may be intercepting "
-        f"the connection. If you have replaced the key yourself, {remedy}"
-    )

@@ -7,7 +7,7 @@ import weakref
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
 
-from replidict.archive.host_keys import TrustOnFirstUse, changed_key, load_known_hosts
+from replidict.archive.host_keys import HostKeyCheck
 from replidict.options import parse_duration
 
 TIMEOUT = 60.0
@@ -25,17 +25,14 @@ class SftpDriver(SFTPFileSystem):  # type: ignore[misc]  # fsspec has no types
         self.close = weakref.finalize(self, self.client.close)
         self.close.atexit = False  # the last upload may come later
         try:
-            load_known_hosts(self.client)
             policy = getattr(self, "host_key_policy", None)  # older releases of fsspec lack it
-            is_default = policy is None or isinstance(policy, paramiko.AutoAddPolicy)
-            self.client.set_missing_host_key_policy(TrustOnFirstUse() if is_default else policy)
-            self.client.connect(self.host, **options)
+            check = HostKeyCheck(self.host, int(options["port"]), policy)
+            self.client.set_missing_host_key_policy(check)
+            self.client.connect(self.host, transport_factory=check.transport, **options)
             self.ftp = self.client.open_sftp()
             self.ftp.get_channel().settimeout(options["timeout"])
-        except BaseException as error:
+        except BaseException:
             self.close()
-            if isinstance(error, paramiko.BadHostKeyException):
-                raise changed_key(self.host, options["port"]) from error
             raise
 
     def is_connected(self) -> bool:

@@ -224,11 +224,3 @@ def test_a_host_key_is_appended_to_known_hosts(sftp, tmp_path):
         strict.folders()
     assert place_at(url).folders() == strict.folders() == []
     assert known_hosts.read_text().startswith("# a comment\n[127.0.0.1]:")
-
-
-def test_an_unsupported_line_in_known_hosts_is_named(sftp, tmp_path):
-    """It is not skipped, because it may be what protects this server."""
-    (tmp_path / ".ssh").mkdir()
-    (tmp_path / ".ssh" / "known_hosts").write_text("@cert-authority *.example ssh-ed25519 AAAA\n")
-    with pytest.raises(OSError, match=r"known_hosts.*@cert-authority"):
-        place_at(sftp[0]).folders()

@@ -143,16 +143,17 @@ class _Files(paramiko.SFTPServerInterface):
 
 
 @contextmanager
-def sftp_server(root: Path, port: int = 0) -> Iterator[tuple[str, list[paramiko.Transport]]]:
-    """Serve a folder, with a new host key. Yields the URL of its subfolder `dict`, and all connections so far."""
+def sftp_server(root: Path, port: int = 0, keys=()) -> Iterator[tuple[str, list[paramiko.Transport]]]:
+    """Serve a folder, by default with a new host key. Yields the URL of its subfolder `dict`, and all connections."""
     sessions = []
-    key = paramiko.ECDSAKey.generate()
+    keys = keys or [paramiko.ECDSAKey.generate()]
 
     def serve():
         while not is_stopping.is_set():
             with suppress(TimeoutError):
                 sessions.append(session := paramiko.Transport(listener.accept()[0]))
-                session.add_server_key(key)
+                for key in keys:
+                    session.add_server_key(key)
                 session.set_subsystem_handler("sftp", paramiko.SFTPServer, _Files, root)
                 session.start_server(threading.Event(), _Login())
 
