@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import warnings
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
@@ -253,8 +255,35 @@ OPTION_TYPES = {field.name: str(field.type).split(" | ") for field in fields(Opt
 """The names of all options, and the names of the types that each may have."""
 
 
+_MISTAKEN_UNITS: dict[str, tuple[str, Callable[[float], bool]]] = {
+    "archive_retain": ("d", lambda number: number < 86400 and number % 3600 != 0),
+    "forget_after": ("h", lambda number: number < 60),
+    "heartbeat": ("ms", lambda number: number >= 10),
+    "election_timeout": ("ms", lambda number: number >= 100),
+    "switch_interval": ("ms", lambda number: number >= 1),
+    "timeout": ("ms", lambda number: number <= 120_000 and number % 500 == 0),
+    **dict.fromkeys(("max_dict_bytes", "history_bytes", "max_bytes"), ("MiB", lambda number: number <= 4096)),
+}
+"""For each setting, the unit that people may have in mind, and the numbers for which that is likely."""
+
+
+def warn_of_missing_unit(name: str, text: str) -> None:
+    """Warn of a bare number that was probably meant in another unit. Released programs may mean what it says, so it
+    is not refused."""
+    number = text.strip()
+    if name not in _MISTAKEN_UNITS or not re.fullmatch(r"\d*\.?\d+", number):
+        return
+    other, is_likely = _MISTAKEN_UNITS[name]
+    if float(number) > 0 and is_likely(float(number)):
+        units, own = ("bytes", "B") if "_bytes" in name else ("seconds", "s")
+        harm = ", so all older history is deleted" if name == "archive_retain" else ""
+        message = f"{name}={number} is read as {number} {units}{harm}: write {number}{other} or {number}{own}"
+        warnings.warn(message, UserWarning, stacklevel=1)  # the caller's line may have a URL with a secret
+
+
 def parse_option(name: str, text: str) -> object:
     """Read the value of an option from a flag or a URL. Raises `ValueError`. Only `Options` checks its range."""
+    warn_of_missing_unit(name, text)
     kinds = OPTION_TYPES[name]
     word = text.strip().lower()
     if "None" in kinds and word in ("none", "null"):

@@ -80,6 +80,7 @@ from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
+from replidict.runtime.paths import warn_of_remote_directory, warn_of_remote_file
 from replidict.schedules.listing import page_without_records, without_records
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
 from replidict.server.opening import locked, opener, taken_over
@@ -2486,6 +2487,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     restored["a"]
             1
         """
+        warn_of_remote_file(path)
         if (failure := self._core.copy.failure) is not None:
             raise_copy(failure)
         return self._runner.backups.make(path)
@@ -2520,6 +2522,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             HistoryLost: The archive doesn't have that state; nothing was changed.
             ValueError: `address` or `at` is invalid, or `path` is empty.
         """
+        warn_of_remote_directory(path)
         restore(backup, absolute(path), NO_NETWORK if address is None else member_of(address), at, DEFAULT_CODEC)
 
     def revert(self, past: Past, *, dry_run: bool = False, timeout: Seconds | None = None) -> Reverted:

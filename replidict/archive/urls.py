@@ -35,7 +35,7 @@ from typing_extensions import override
 from replidict.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url
-from replidict.runtime.paths import expand_home
+from replidict.runtime.paths import expand_home, warn_if_remote
 from replidict.runtime.threads import clock
 from replidict.storage.damage import describe_error
 from replidict.storage.directory import absolute
@@ -63,6 +63,8 @@ _PUBLIC_OPTIONS = ("endpoint_url", "profile", "key_filename", "host_key_policy",
 # These options are strings even if they consist of digits.
 _TEXT_OPTION = re.compile(r"key|secret|pass|token|credential|sig|user|name|acc(oun)?t|profile|project|host|path|id$")
 
+_EXAMPLES = "'s3://bucket/dict' or 'sftp://user@host/dict'"
+
 _LIKE_URL = re.compile(r"[A-Za-z][\w+.-]+:/|.*://", re.DOTALL)
 # A password may contain any character, but an "@" in a path is not the end of one.
 _URL = re.compile(r"([A-Za-z][\w+.-]+)://(?:((?=[^/?]*[:@]).*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
@@ -79,13 +81,28 @@ def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
     Raises `ValueError` if `location` is invalid, or `StorageError` if a package is missing.
     """
     if not isinstance(location, str | os.PathLike) or not os.fspath(location):
-        raise ValueError("an archive must be given as the path of a folder, or as a URL such as 's3://bucket/dict'")
+        raise ValueError(f"an archive must be given as the path of a folder, or as a URL such as {_EXAMPLES}")
     if not is_url(location):
+        warn_if_remote(location, "the archive", f"give a URL such as {_EXAMPLES}")
         return Folder(expand_home(location).absolute())
     url = os.fsdecode(location)
     if url.startswith("file://"):
-        return Folder(Path(path_in_url(url.removeprefix("file://"))).absolute())
+        return _folder_in_url(url.removeprefix("file://"))
     return RemoteFolder(_FileSystem(url))
+
+
+def _folder_in_url(quoted: str) -> Folder:
+    """Return the folder for what follows `file://`. As in fsspec, all of that is the path."""
+    if not re.match(r"[/\\]|\.\.?[/\\]|[A-Za-z]:", quoted):
+        _warn("the archive at file://NAME is a folder in the working directory, not on a host: write file:///FOLDER")
+    if re.search(r"\?\w+=", quoted):
+        _warn("an archive at file:// takes no options, so what follows ? is read as a part of its path: remove that")
+    return Folder(Path(path_in_url(quoted)).absolute())
+
+
+def _warn(text: str) -> None:
+    # Python prints the line that a warning points at, and the caller's line may have the credentials.
+    warnings.warn(text, UserWarning, stacklevel=1)
 
 
 def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str]) -> str:
@@ -143,9 +160,7 @@ class _FileSystem:
 
     def __init__(self, url: str) -> None:
         if (match := _URL.fullmatch(url)) is None or not match[3].strip("/"):
-            raise ValueError(
-                "the URL of an archive must be a str like 's3://bucket/dict', with one protocol and a path"
-            )
+            raise ValueError(f"the URL of an archive must be a str like {_EXAMPLES}, with one protocol and a path")
         self.protocol = match[1]
         self.shown = shown(url)
         _import_driver(self.protocol, self.shown)
@@ -163,8 +178,7 @@ class _FileSystem:
             self._url = self.shown
             self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
         for text in self._slips(match):
-            # Python prints the line that a warning points at, and the caller's line may have the credentials.
-            warnings.warn(f"{self.shown}: {text}", UserWarning, stacklevel=1)
+            _warn(f"{self.shown}: {text}")
         self._opened: tuple[Any, str] | None = None
         self._opened_at: float | None = None
         self._credentials: object = None  # `_aws_settings` at that time

@@ -46,7 +46,7 @@ from replidict.errors import (
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
 from replidict.protocol.peer_messages import NUMBER_MAX
-from replidict.runtime.paths import expand_home
+from replidict.runtime.paths import expand_home, warn_of_remote_file
 from replidict.security import member_of
 from replidict.storage import schema
 from replidict.storage.atomic_files import new_file
@@ -428,6 +428,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     """
     check_is_file(file)
     check_is_local(file, "FILE")
+    warn_of_remote_file(file)
     try:
         with new_file(file) as (temporary, _):
             made = _receive(client, temporary)

@@ -26,6 +26,7 @@ from replidict.command.options import PATH, asking
 from replidict.command.output import Failure, is_terminal, progress
 from replidict.errors import counted, printable
 from replidict.protocol import client_messages as msg
+from replidict.runtime.paths import warn_of_remote_file
 from replidict.runtime.threads import clock
 
 PIPE_TIMEOUT = 3.0
@@ -115,6 +116,7 @@ def _print_lines(parts: Iterator[list[msg.EncodedEntry]]) -> None:
 def _write_database(path: Path, parts: Iterator[list[msg.EncodedEntry]]) -> int:
     if str(path) == "-":
         raise click.UsageError("--sqlite can't write to standard output: give the name of a new file")
+    warn_of_remote_file(path)
     try:
         return write_table(path, chain.from_iterable(parts))
     except FileExistsError as error:

@@ -6,7 +6,7 @@ import gc
 import logging
 import socket
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
 from functools import cache
@@ -18,7 +18,7 @@ import click
 from click.core import ParameterSource
 from typing_extensions import override
 
-from replidict.command.options import PATH, Protection, bytes_of, duration_of, protected
+from replidict.command.options import PATH, Protection, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
 from replidict.options import OPTION_TYPES, VOTER_COUNT, Options, parse_option
@@ -40,11 +40,24 @@ from replidict.storage.directory import FILE_NAME
 logger = logging.getLogger(__name__)
 
 
-def _retention_of(given: str | float) -> object:
-    try:
-        return parse_option("archive_retain", str(given))
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+def _option_type(name: str) -> Callable[[object], object]:
+    """Return the type of the flag for a field of `Options`."""
+
+    def value(given: object) -> object:
+        try:
+            return parse_option(name, given) if isinstance(given, str) else given  # only a default is not a str
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+
+    return value
+
+
+def _duration_flag(name: str, text: str, shows_default: bool = True) -> Callable[[Callable[..., Any]], Any]:
+    """Return the flag for a field of `Options` that is a duration. `text` is its help."""
+    return click.option(
+        f"--{name.replace('_', '-')}", type=_option_type(name), default=getattr(Options, name),
+        show_default=shows_default, metavar="TIME", help=text,
+    )  # fmt: skip
 
 
 @click.command()
@@ -70,35 +83,17 @@ def _retention_of(given: str | float) -> object:
     "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
     help="Highest leads; 0 hands over. Default: 1.",
 )  # fmt: skip
+@_duration_flag("heartbeat", "Time between heartbeats.")
+@_duration_flag("election_timeout", "Wait before an election.")
+@_duration_flag("replace_after", "Wait to replace a voter.")
+@_duration_flag("forget_after", "Wait to forget a standby.")
 @click.option(
-    "--heartbeat", type=duration_of, default=Options.heartbeat, show_default=True, metavar="TIME",
-    help="Time between heartbeats.",
-)  # fmt: skip
-@click.option(
-    "--election-timeout", type=duration_of, default=Options.election_timeout, show_default=True, metavar="TIME",
-    help="Wait before an election.",
-)  # fmt: skip
-@click.option(
-    "--replace-after", type=duration_of, default=Options.replace_after, show_default=True, metavar="TIME",
-    help="Wait to replace a voter.",
-)  # fmt: skip
-@click.option(
-    "--forget-after", type=duration_of, default=Options.forget_after, show_default=True, metavar="TIME",
-    help="Wait to forget a standby.",
-)  # fmt: skip
-@click.option(
-    "--max-dict-bytes", type=bytes_of, envvar="REPLIDICT_MAX_DICT_BYTES", metavar="SIZE",
+    "--max-dict-bytes", type=_option_type("max_dict_bytes"), envvar="REPLIDICT_MAX_DICT_BYTES", metavar="SIZE",
     help="As 2GiB. Default: by memory.",
 )  # fmt: skip
 @click.option("--archive", envvar="REPLIDICT_ARCHIVE", metavar="URL", help="Keep a copy in this folder or bucket.")
-@click.option(
-    "--archive-interval", type=duration_of, default=Options.archive_interval, show_default=True, metavar="TIME",
-    help="Time between uploads.",
-)  # fmt: skip
-@click.option(
-    "--archive-retain", type=_retention_of, default=Options.archive_retain, metavar="TIME",
-    help="History to keep.  [default: 7d]",
-)  # fmt: skip
+@_duration_flag("archive_interval", "Time between uploads.")
+@_duration_flag("archive_retain", "History to keep.  [default: 7d]", shows_default=False)
 @click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
 @protected
 @click.option("--require-encryption", is_flag=True, help="Refuse to run without a secret or TLS.")

@@ -20,7 +20,7 @@ from typing_extensions import override
 from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, printable
-from replidict.options import OPTION_TYPES, parse_duration, parse_size
+from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
@@ -63,14 +63,6 @@ def bytes_of(text: str) -> int:
     """Like `parse_size`, for an option or an argument."""
     try:
         return parse_size(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
-def duration_of(given: str | float) -> float:
-    """Like `parse_duration`, for an option or its default."""
-    try:
-        return parse_duration(str(given))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -227,7 +219,12 @@ class Seconds(click.FloatRange):
 
     @override
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        seconds: float = super().convert(duration_of(value), param, ctx)
+        if isinstance(value, str) and param is not None:
+            warn_of_missing_unit(param.name or "", value)
+        try:
+            seconds: float = super().convert(parse_duration(str(value)), param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
         if math.isnan(seconds):
             self.fail(f"{value} is not a number of seconds", param, ctx)
         return seconds
@@ -272,14 +269,13 @@ def _url_settings(text: str) -> dict[str, Any]:
 def _check_names(url: str, settings: dict[str, Any]) -> None:
     """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
     run with all rights."""
-    from replidict.contrib.url_slips import CREDENTIALS, NAMES, meant_by, unknown_setting, without_archive_options
+    from replidict.contrib.url_slips import CREDENTIALS, NAMES, has_token, meant_by, unknown_setting
 
     for name in sorted(settings.keys() - NAMES):
         if "token" in name.lower() or meant_by(name) in CREDENTIALS:
             raise click.UsageError(unknown_setting(name, url))
         warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
-    own = without_archive_options(url)
-    if re.search(r"\Wtoken(_file)?=[^&]", own) and not settings.keys() & {"token", "token_file"}:
+    if has_token(url) and not settings.keys() & {"token", "token_file"}:
         raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
 
 

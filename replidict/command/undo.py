@@ -46,7 +46,7 @@ from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key_of
 from replidict.operations.revert import Deviation
 from replidict.options import NO_NETWORK
-from replidict.runtime.paths import expand_home
+from replidict.runtime.paths import expand_home, warn_of_remote_directory
 from replidict.runtime.progress import Progress
 from replidict.security import member_of
 from replidict.storage import directory
@@ -312,6 +312,7 @@ def restore(archive: str, data: Path, when: When, address: str | None, as_json: 
     """
     check_is_file(archive)
     check_is_local(data, "DATA")
+    warn_of_remote_directory(data)
     own = NO_NETWORK if address is None else member_of(address)
     with progress("Restoring") as show:
         restored = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)

@@ -30,7 +30,7 @@ from replidict.api.for_adapters import has_failed, may_write, prefixes_to_copy, 
 from replidict.contrib.entries import TimedEntries, copy_for, prefixes_of
 from replidict.contrib.keys import digest
 from replidict.contrib.settings import SecretFiles, TokenFile, listed, with_files
-from replidict.runtime.paths import expand_home
+from replidict.runtime.paths import expand_home, warn_of_remote_directory
 
 _SIGNATURE = signature(ReplicatedDict)
 _CONNECT_SIGNATURE = signature(ReplicatedDict.connect)
@@ -176,6 +176,7 @@ def completed(
         identity = _identity_of(arguments)
     else:
         _refuse_token(arguments)
+        warn_of_remote_directory(path)
         place = os.path.realpath(expand_home(path or ""))
         identity = None
         bound = _SIGNATURE.bind(place, **{"share": True, **arguments})

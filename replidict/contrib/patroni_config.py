@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from replidict import TLS, Options, StorageError
-from replidict.api.for_adapters import OPTION_TYPES
+from replidict.api.for_adapters import OPTION_TYPES, warn_of_missing_unit
 from replidict.contrib.opened import open_dict
 from replidict.contrib.settings import SecretFiles, argument_of, listed, overridden, read_file, settings_of, with_files
 
@@ -128,6 +128,9 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
         tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=listed(self.tls.names))
         names = "secret", "secret_file", "token", "token_file", "insecure", "max_feature_level"
+        for name, value in self.options.items():
+            if isinstance(value, int):  # `argument_of` checks only text, and a float may have had a unit in the URL
+                warn_of_missing_unit(name, str(value))
         given = {name: argument_of(name, value) for name, value in self.options.items()}
         options = msgspec.convert(given, Options, strict=False)
         return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})

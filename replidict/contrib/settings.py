@@ -26,6 +26,7 @@ from replidict.api.for_adapters import (
     read_secret,
     token_text,
     warn_caller,
+    warn_of_missing_unit,
 )
 from replidict.contrib.url_slips import adds_up, warn_of_slips
 from replidict.runtime.paths import expand_home
@@ -131,6 +132,7 @@ def argument_of(name: str, value: Any) -> Any:
     try:
         if name in OPTION_TYPES:
             return parse_option(name, value)
+        warn_of_missing_unit(name, value)
         if name == "default_timeout":  # cachelib takes only whole seconds
             return math.ceil(parse_duration(value))
         return parse_duration(value) if name in _DURATIONS else value

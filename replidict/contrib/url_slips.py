@@ -15,6 +15,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from replidict import ReplicatedDict
 from replidict.api.for_adapters import OPTION_TYPES
+from replidict.token_keys import PREFIX
 
 CREDENTIALS = ("token", "token_file", "secret", "secret_file")
 
@@ -31,12 +32,20 @@ _EXACT = ("secret", "prefix", "copy", "leader", "archive")
 
 _BURIED = re.compile(r"[?;&,\s](\w+)=")
 
-_ARCHIVE_WITH_OPTIONS = re.compile(r"\barchive=(?!file\b)[\w+.-]{2,}(:|%3[Aa])[^&#?]*\?[^&#]*")
+_ARCHIVE_WITH_OPTIONS = re.compile(r"\barchive=(?i:(?!file\b|local\b)[\w+.-]{2,}(:|%3A)(/|%2F){2})[^&#?]*\?[^&#]*")
+_FOLDER_OF_ARCHIVE = re.compile(r"\barchive=[^&#?;,\s]*/[\w.-]*token=")
 
 
-def without_archive_options(url: str) -> str:
+def _without_archive_options(url: str) -> str:
     """Leave out an archive whose URL has options of its own, such as a token. A folder has none."""
     return _ARCHIVE_WITH_OPTIONS.sub("", url)
+
+
+def has_token(url: str) -> bool:
+    """Whether a URL seems to give an access token, in the right place or not. An archive may have `token=` among its
+    options, or in the name of a folder."""
+    own = _FOLDER_OF_ARCHIVE.sub("", _without_archive_options(url))
+    return f"token={PREFIX}" in url or re.search(r"\Wtoken(_file)?=[^&]", own) is not None
 
 
 def warn_of_slips(url: str) -> None:
@@ -67,7 +76,7 @@ def _slips(url: str) -> Iterator[str]:
     for name in _EXACT:
         if re.search(rf"(^|&){name}=[^&]*\+", parts.query):
             yield f"a + in {name}= is read as a space in replidict's URL: write %2B for a plus sign, or %20 for a space"
-    for piece in (parts.path, *without_archive_options(parts.query).split("&")):
+    for piece in (parts.path, *_without_archive_options(parts.query).split("&")):
         for name in NAMES.intersection(_BURIED.findall(piece)):
             yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
 

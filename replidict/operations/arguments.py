@@ -33,6 +33,7 @@ from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.runtime.operating_system import SECONDS_MAX
+from replidict.runtime.paths import warn_of_remote_directory
 from replidict.security import (
     TLS,
     Secret,
@@ -151,16 +152,18 @@ def network_of(
 
 
 def warn_of_address(path: object, address: str | None) -> None:
-    """Warn a caller who seems to have passed the node's address, a URL or SQLite's `:memory:` as the directory."""
+    """Warn a caller who seems to have passed an address, a remote location or SQLite's `:memory:` as the directory."""
     if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
         warn_caller(
             f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
             "always on disk. For a temporary one, give a tempfile.TemporaryDirectory(), or use replidict.testing"
         )
-    if isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
+    elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         warn_caller(
             "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
         )
+    else:
+        warn_of_remote_directory(path)
     if address is None and isinstance(path, str) and re.fullmatch(r"[^/\\]+:\d{2,5}", path) and not Path(path).exists():
         text = f"{path} is taken for a directory, of a dict on this machine alone: for a cluster, give address= as well"
         warn_caller(text)

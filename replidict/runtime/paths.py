@@ -1,8 +1,10 @@
-"""Paths that users give: what `~` means."""
+"""Paths that users give: what `~` means, and which ones seem to be meant for another machine."""
 
 from __future__ import annotations
 
 import os
+import re
+import warnings
 from pathlib import Path
 
 from replidict.runtime.logging_thread import Logger
@@ -11,6 +13,44 @@ logger = Logger(__name__)
 
 FILE_NAME = "replidict.db"
 """The name of the database in a node's directory."""
+
+_REMOTE = re.compile(
+    r"""
+    \s* (?:
+        [^/\\:]+ @ (?P<after_user> [\w.-]+: | \[[\w:.%]+\]: )  # user@host:path
+        | (?! [^:]* (?<![\d.]) \d\d:[0-5]\d (?!\d) )  # not a time, as in backup-14:05
+          (?P<host> :?[\w.+-]{2,}: | \[[\w:.%]+\]: )  # host:path or s3:bucket, but not a drive
+        | (?P<share> \\\\[\w.-]+\\ )  # a share of Windows, on another system
+    )
+    """,
+    re.VERBOSE,
+)
+
+
+def warn_if_remote(location: object, what: str, advice: str) -> None:
+    """Warn of a path that is written as for scp, rsync or rclone. Released programs may mean a local one by it, so it
+    is not refused. The warning shows only the host, because the rest may have a password."""
+    if isinstance(location, str | os.PathLike) and not os.path.isabs(location):
+        found = _REMOTE.match(os.fsdecode(location))
+        if found is not None:
+            host = found["after_user"] or found["host"] or found["share"]
+            warnings.warn(
+                f"{what} '{host}...' looks remote, but is taken for a path on this machine: {advice}. If you mean "
+                "that local path, give it as an absolute one",
+                UserWarning,
+                stacklevel=1,  # Python would print the caller's line
+            )
+
+
+def warn_of_remote_directory(path: object) -> None:
+    """Like `warn_if_remote`, for a node's directory. That may be named after the node's address."""
+    if not re.match(r"[^:@]*:\d+([./]|$)", str(path)):
+        warn_if_remote(path, "the directory", "to use a dict on another machine, connect to its node")
+
+
+def warn_of_remote_file(path: object) -> None:
+    """Like `warn_if_remote`, for a backup or an export that is to be written."""
+    warn_if_remote(path, "the file", "write it here, and then copy it")
 
 
 def expand_home(path: str | os.PathLike[str]) -> Path:

@@ -195,7 +195,11 @@ def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
         "&token=t",
         "?archive=backups?token=t",
         "?archive=file:///backups?token=t",
+        "?archive=FILE:///backups?token=t",
+        "?archive=s3:bucket?token=t",
         "?archive=s3://bucket/dict;token=t",
+        "?archive=s3://bucket/dict/token_file=t",
+        "?archive=s3://bucket/dict?token=rdt_t",
     ],
 )
 def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
@@ -204,9 +208,10 @@ def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest)
     assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
 
 
-def test_a_command_takes_a_url_whose_archive_has_a_token(stopped):
+@pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
+def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
     """That token is the archive's own."""
-    assert out(f"replidict://{stopped}?archive=gcs://bucket/dict?token=anon", "get", "k").strip() == "v"
+    assert out(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
 
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")

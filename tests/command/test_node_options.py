@@ -41,7 +41,15 @@ def test_options_combine_with_flags(serve):
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("90", 90), ("1e3", 1000), ("500ms", 0.5), ("1h30m", 5400), ("1.5H", 5400), ("30d", 30 * 86400), ("2 mins", 120)],
+    [
+        ("7200", 7200),
+        ("1e3", 1000),
+        ("500ms", 0.5),
+        ("1h30m", 5400),
+        ("1.5H", 5400),
+        ("30d", 30 * 86400),
+        ("2 mins", 120),
+    ],
 )
 def test_a_duration_may_have_units(serve, text, seconds):
     """That goes for every kind of flag."""
@@ -59,6 +67,26 @@ def test_a_duration_is_never_guessed(serve, text):
 def test_a_retention_of_6m_is_ambiguous(serve, flag):
     """Backup tools read it as six months."""
     assert "6min" in str(serve(f"{flag}=6m"))
+
+
+@pytest.mark.filterwarnings("always:.* is read as")
+@pytest.mark.parametrize(
+    ("flags", "read", "advice"),
+    [
+        (["--archive-retain=7"], {"archive_retain": 7}, "history is deleted: write 7d or 7s"),
+        (["--option=archive_retain=365"], {"archive_retain": 365}, "365d"),
+        (["--forget-after=24"], {"forget_after": 24}, "24h"),
+        (["--election-timeout=1000"], {"election_timeout": 1000}, "1000ms"),
+        (["--heartbeat=100", "--election-timeout=300s"], {"heartbeat": 100, "election_timeout": 300}, "100ms"),
+        (["--max-dict-bytes=512"], {"max_dict_bytes": 512}, "512MiB or 512B"),
+    ],
+)
+def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, flags, read, advice):
+    """It is read as in earlier releases. Defaults and numbers with a unit get no warning."""
+    warned = []
+    monkeypatch.setattr("replidict.command.output._show_warning", lambda message, *_: warned.append(str(message)))
+    assert serve(*flags) == Options(**read)
+    assert len(warned) == 1 and advice in warned[0]
 
 
 @pytest.mark.parametrize(

@@ -214,3 +214,10 @@ def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
             cores = [each._opener()._core for each in (one, other, storage)]
             assert [core.timeout for core in cores[:2]] == [50, 40] and len({core.copy for core in cores}) == 1
         close_all()
+
+
+@pytest.mark.parametrize("setting", ["archive_retain=7", "timeout=5000", "max_bytes=512", "history_bytes=64"])
+def test_a_number_that_seems_to_lack_its_unit_is_warned_of(setting):
+    """The command's flags have the same check."""
+    with pytest.warns(UserWarning, match=f"{setting} is read as"):
+        parse_url(f"replidict:///shop?{setting}")

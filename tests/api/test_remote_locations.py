@@ -1,0 +1,77 @@
+"""A location that looks remote never becomes a local path without a warning."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Archive, ReplicatedDict
+from replidict.command.main import main
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.runtime.paths import warn_of_remote_directory, warn_of_remote_file
+from tests.support.clusters import QUICK, free_addresses
+
+REMOTE = "me@vault:dict"
+
+has_colons = pytest.mark.skipif(sys.platform == "win32", reason="a file name can't have a colon")
+
+
+@pytest.mark.parametrize(
+    "location",
+    [
+        "sesame@vault:/srv", "sftp:me@vault:/srv", "me:sesame@vault:/srv", "s3:bucket", "s3:/bucket", "vault:",
+        "10.0.0.12:22/srv", "me@[::1]:srv", ":s3:bucket", " s3:bucket", Path("s3://me:sesame@bucket"),
+    ],
+)  # fmt: skip
+def test_the_forms_of_other_tools_look_remote(location):
+    """The warning shows no credentials."""
+    with pytest.warns(UserWarning, match="looks remote") as warned:
+        warn_of_remote_file(location)
+    assert "sesame" not in str(warned[0].message)
+
+
+def test_local_paths_do_not_look_remote(recwarn):
+    """A directory may also be named after its node's address."""
+    for location in (r"C:\dict", "C:/dict", "C:dict", "./s3:b", "/s3:b", "a/b:c", "me@work", "at-2026-12-30T14:05:00"):
+        warn_of_remote_file(location)
+    warn_of_remote_directory("10.0.0.1:7400.replidict")
+    assert not recwarn
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda d: ReplicatedDict(REMOTE),
+        lambda d: ReplicatedDict("node", archive=REMOTE),
+        lambda d: ReplicatedDict.restore("backup", REMOTE),
+        lambda d: ReplicatedDict.restore(REMOTE, "node"),
+        lambda d: Archive(REMOTE),
+        lambda d: ReplidictCache(path=REMOTE),
+        lambda d: d.backup(REMOTE),
+    ],
+)
+def test_every_call_warns_before_it_writes(d, tmp_path_factory, monkeypatch, call):
+    """So a program that runs with `-W error` leaves nothing behind."""
+    monkeypatch.chdir(tmp_path_factory.mktemp("working"))
+    with pytest.raises(UserWarning, match="looks remote"):
+        call(d)
+    assert not [*Path().iterdir()]
+
+
+@has_colons
+@pytest.mark.filterwarnings("always:.*looks remote")
+def test_a_command_warns_and_goes_on(tmp_path, monkeypatch):
+    """A released script may mean the local path."""
+    monkeypatch.chdir(tmp_path)
+    address = free_addresses(1)[0]
+    with ReplicatedDict("d", address=address, options=QUICK, timeout=120) as d:
+        d["k"] = 1
+        node = [f"--node={address}", "--timeout=120"]
+        for *command, target in [
+            ("backup", *node, "vault:backup"),
+            ("export", *node, "--sqlite", "vault:export"),
+            ("restore", "./vault:backup", "vault:node"),
+        ]:
+            done = CliRunner().invoke(main, [*command, target])
+            assert done.stderr.count("looks remote") == 1 and Path(target).exists()
