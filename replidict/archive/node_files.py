@@ -24,10 +24,10 @@ from replidict.archive.places import Folder
 from replidict.archive.urls import without_credentials
 from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import sqlite_uri
 from replidict.storage import schema, snapshot
 from replidict.storage.atomic_files import private
-from replidict.storage.damage import FAILURES
+from replidict.storage.damage import FAILURES, is_io_error
+from replidict.storage.write_ahead_log import immutable_uri
 
 logger = Logger(__name__)
 
@@ -84,7 +84,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
-                with closing(sqlite3.connect(f"{sqlite_uri(path)}?immutable=1&mode=ro", uri=True)) as db:
+                with closing(sqlite3.connect(immutable_uri(path), uri=True)) as db:
                     metadata = schema.read_metadata(schema.metadata_rows(db))
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id
@@ -147,14 +147,16 @@ class CommitMark:
 
     @staticmethod
     def read(path: Path) -> tuple[int, int]:
-        """Return the index and the term, or zeros if there is no such file. If it is damaged, they are wrong, but
-        SQLite can still compare them. Raises `OSError`."""
+        """Return the index and the term, or zeros if the file is missing or the disk can't read it. If it is damaged,
+        they are wrong, but SQLite can still compare them. Raises `OSError`."""
         last = None
         while True:  # until two reads agree, because the node may be changing a number
             try:
                 content = path.read_bytes()
-            except FileNotFoundError:
-                return 0, 0
+            except OSError as error:
+                if isinstance(error, FileNotFoundError) or is_io_error(error):
+                    return 0, 0
+                raise
             if content == last:
                 content = content.ljust(_MARK.size, b"\0")
                 readings = _MARK.unpack_from(content), _OLD_MARK.unpack_from(content)

@@ -287,7 +287,7 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
         keys = len(replay.items)
         replay.discard()
         raise StorageError(
-            f"{source.damage.text}. Because of this damage, the last state that can be saved is {replay.describe()}, "
+            f"{source.damage.text}. Because of that, the last state that can be saved is {replay.describe()}, "
             f"with {counted(keys, 'key')}. Any later writes are missing from it. If no other member, archive or backup "
             f"has more, repeat this with --at {replay.revision}, or give that revision in Python"
         )

@@ -6,7 +6,7 @@ import datetime as dt
 import os
 import sqlite3
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,7 +27,7 @@ from replidict.archive.parts import describe_parts, owner_named, part_named, par
 from replidict.archive.places import ArchivePlace, Folder
 from replidict.archive.urls import place_at
 from replidict.archive.value_file import ValueFile
-from replidict.errors import StorageError
+from replidict.errors import DamagedStorageError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import Entry
@@ -35,12 +35,13 @@ from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME
 from replidict.runtime.progress import Progress, no_progress
 from replidict.storage import schema, snapshot
-from replidict.storage.damage import FAILURES, is_damage
+from replidict.storage.damage import FAILURES, is_unreadable
 from replidict.storage.database import check_format
-from replidict.storage.directory import DIVERGED, SUPERSEDED, check_sqlite, read_note
+from replidict.storage.directory import DIVERGED, JOINING, SUPERSEDED, check_sqlite, read_note
 from replidict.storage.log import LAST_ENTRY, log_rows
-from replidict.storage.offline import Finding, find_damage, readable
+from replidict.storage.offline import Finding, find_damage
 from replidict.storage.state.state_table import load_state
+from replidict.storage.write_ahead_log import reading_database
 
 logger = Logger(__name__)
 
@@ -67,13 +68,35 @@ def _open_place(place: ArchivePlace) -> Contents:
             path = place.path
             if path.is_file():
                 return _of_backup(path)
-            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir():
+            if (path / JOINING).is_file() and not (path / FILE_NAME).exists():
+                raise _without_data(path)
+            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or automatic_snapshots(path):
                 return _NodeContents(path)
             if not path.exists():
                 raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
         return _of_latest_part(place)
     except OSError as error:
         raise StorageError(f"{place}: can't be read: {error}") from error
+
+
+def _without_data(path: Path) -> StorageError:
+    """Return the error for a node that has received nothing from its cluster."""
+    return StorageError(
+        f"{path} has no data: its node has not received the dict yet, because it is new or is being repaired. Use "
+        f"another member, the cluster's archive or a backup{_hint_at_old_files(path)}"
+    )
+
+
+def _hint_at_old_files(path: Path) -> str:
+    """Return a sentence about the files that a repair has set aside in a node's directory, if there are any."""
+    folders = sorted(file.parent for file in path.glob(f"*/**/{FILE_NAME}"))
+    if not folders:
+        return ""
+    hint = f". What it had before a repair is in {' and '.join(map(str, folders))}, which can be restored, too"
+    left = [name for name in snapshot.node_files_in(path) if name != JOINING]
+    if left and FILE_NAME not in left:
+        hint += f". First move {', '.join(left)} there, because the repair was interrupted"
+    return hint
 
 
 def backup_at(location: str | os.PathLike[str]) -> Path | None:
@@ -139,7 +162,7 @@ class Contents:
     has been deleted since."""
 
     damage: Finding | None = None
-    """What is wrong with the database, if this is a node's directory."""
+    """What is wrong with the database or missing from it, if this is a node's directory."""
 
     def __init__(self, place: ArchivePlace, files: Files) -> None:
         """Raises `StorageError` if there are no files."""
@@ -166,6 +189,10 @@ class Contents:
         if not self.owner.may_be(owner):
             raise StorageError(f"{where} belongs to another cluster than the rest of the archive")
         self.owner = Owner(*map(max, self.owner, owner))
+
+    def without_history(self) -> Contents | None:
+        """Return the latest states as an intact node's database has them, or None if this is something else."""
+        return None
 
     def reach(self, index: int) -> int:
         """Return the last index to which the log leads from this one, without a gap."""
@@ -229,8 +256,9 @@ class _NodeContents(Contents):
     If the database is damaged, this has what can still be read.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, with_history: bool = True) -> None:
         self._path = path
+        self._with_history = with_history
         self._tail = list[Entry]()
         self._table: Loaded | None = None
         file = path / FILE_NAME
@@ -240,17 +268,18 @@ class _NodeContents(Contents):
             return
         try:
             self.damage = find_damage(path)
-            with ExitStack() as ends:
-                db = self._connect(ends)
+            with reading_database(file) as db:
                 files = self._read(db)
                 owner = _owner_of(db)
-        except (KeyError, TypeError, schema.Damage, *FAILURES) as error:
-            text = f"{file}: can't be read: {error}"
-            if not is_damage(error):
+        except (KeyError, TypeError, DamagedStorageError, schema.Damage, *FAILURES) as error:
+            text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
+            if not is_unreadable(error):
                 raise StorageError(
                     f"{text}. To use the history without its newest changes, make a copy of the directory that lacks "
                     "this file"
                 ) from error
+            if self.damage is not None and isinstance(error, DamagedStorageError):
+                text = self.damage.text  # it is more exact
             self.damage = Finding(text, may_lack_writes=True)
             files = self._history_alone()
             owner = Owner()
@@ -267,7 +296,7 @@ class _NodeContents(Contents):
         """Log why a node would not start from this directory as it is."""
         if self.damage is not None:
             cost = "the latest writes may be missing" if self.damage.may_lack_writes else "that part is not used"
-            logger.warning("%s. The file is damaged, so %s", self.damage.text, cost)
+            logger.warning("%s. So %s", self.damage.text, cost)
         for name in (DIVERGED, SUPERSEDED):
             if (note := self._path / name).exists():
                 logger.warning("%s may differ from its cluster's data. %s", self._path, read_note(note))
@@ -281,13 +310,14 @@ class _NodeContents(Contents):
         return Files(snapshots, self._segments(newest))
 
     @override
+    def without_history(self) -> Contents | None:
+        is_intact = self.damage is None and (self._path / FILE_NAME).exists()
+        return _NodeContents(self._path, with_history=False) if is_intact else None
+
+    @override
     def check_owner(self, owner: Owner, where: str) -> None:
         """A recovered node keeps the snapshots of its old cluster, so only the identity has to agree."""
         super().check_owner(Owner(owner.identity, self.owner.cluster_id or owner.cluster_id), where)
-
-    def _connect(self, ends: ExitStack) -> sqlite3.Connection:
-        uri = readable(self._path / FILE_NAME, ends)
-        return ends.enter_context(closing(sqlite3.connect(uri, uri=True, isolation_level=None)))
 
     def _segments(self, node_id: str) -> list[SegmentFile]:
         prefix = f"{HISTORY}/{node_id}"
@@ -306,13 +336,18 @@ class _NodeContents(Contents):
         try:
             committed = self._committed(db, metadata, marked)
         except sqlite3.Error as error:
-            if not is_damage(error):
+            if not is_unreadable(error):
                 raise
             self.damage = Finding(f"{self._path / FILE_NAME}: a page of its log can't be read", may_lack_writes=True)
             committed = applied.index
             if _is_only_member(metadata):
                 committed += len(_intact_entries(db, applied.index, LAST_ENTRY))
-        if self.damage is not None and self.damage.may_lack_writes:
+        is_cut_short = self.damage is not None and self.damage.may_lack_writes
+        if not is_cut_short:
+            self._check_received(metadata, committed)
+        if not self._with_history:
+            end = -inf
+        elif is_cut_short:
             end = inf  # the history may have what the log has lost
         else:
             (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
@@ -336,6 +371,14 @@ class _NodeContents(Contents):
             self._table = _load_table(db, applied)
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
+
+    def _check_received(self, metadata: dict[str, Any], committed: int) -> None:
+        """Raise `StorageError` if the node has nothing from its cluster yet, and note if it has only a part."""
+        if not committed and not _is_only_member(metadata):
+            raise _without_data(self._path)
+        if committed < metadata.get("joined_at", 0):
+            text = f"{self._path} is incomplete: its node has received only a part of the cluster's data"
+            self.damage = Finding(text + _hint_at_old_files(self._path), may_lack_writes=True)
 
     def _note_damaged(self, index: int, *, may_lack_writes: bool) -> None:
         if self.damage is None or may_lack_writes:
@@ -369,8 +412,7 @@ class _NodeContents(Contents):
         if table is not None:
             return table
         try:
-            with ExitStack() as ends:
-                db = self._connect(ends)
+            with reading_database(self._path / FILE_NAME) as db:
                 db.execute("BEGIN")
                 applied = schema.read_metadata(schema.metadata_rows(db))["applied"]
                 if applied.index != file.index:  # like a snapshot that was pruned, this makes the read begin again
@@ -391,7 +433,7 @@ def _until_damage() -> Iterator[None]:
     try:
         yield
     except (schema.Damage, sqlite3.Error) as error:
-        if not is_damage(error):
+        if not is_unreadable(error):
             raise
 
 

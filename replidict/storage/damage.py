@@ -80,6 +80,12 @@ def is_damage(error: BaseException) -> bool:
     return not isinstance(error, OSError)
 
 
+def is_unreadable(error: BaseException) -> bool:
+    """Whether this error of a reader means that a part of a file is lost: it is damaged, or the disk can't read it.
+    File systems with checksums report a flipped bit as an error of the disk."""
+    return is_damage(error) or is_io_error(error)
+
+
 def is_io_error(error: BaseException) -> bool:
     """Whether this error means that the disk is failing."""
     if isinstance(error, sqlite3.Error):

@@ -14,7 +14,6 @@ import re
 import sqlite3
 import uuid
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,7 +23,7 @@ from replidict.errors import DamagedStorageError, RemovedError, StorageError
 from replidict.errors import InUseError as InUseError  # earlier releases pickled it under this name
 from replidict.machine.size.limit import LIMIT_ROW, decode_limit
 from replidict.protocol.discovery_messages import Promises
-from replidict.runtime.operating_system import sqlite_uri, sync
+from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
 from replidict.runtime.paths import expand_home
 from replidict.security import named_among
@@ -33,6 +32,7 @@ from replidict.storage.atomic_files import new_database, remove, sync_name, writ
 from replidict.storage.damage import damage_advice
 from replidict.storage.directory_lock import DirectoryLock, in_use
 from replidict.storage.lost_files import refuse_if_lost
+from replidict.storage.write_ahead_log import reading_database
 
 SQLITE = (3, 37)
 """The oldest release of SQLite that a node can use. It is the first one with STRICT tables."""
@@ -224,34 +224,30 @@ def identity_of(path: Path) -> schema.Identity | None:
     if not file.exists():
         return None
     try:
-        with closing(_peek(file)) as db:
+        with reading_database(file) as db:
             (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
             return msgspec.msgpack.decode(data, type=schema.Identity)
-    except (sqlite3.Error, TypeError, msgspec.MsgspecError):
+    except (sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
         return None
 
 
 def level_of(path: Path) -> int:
     """Return the feature level of the file in a directory, or 0 if it can't be read. This does not lock it."""
     try:
-        with closing(_peek(path / FILE_NAME)) as db:
+        with reading_database(path / FILE_NAME) as db:
             return schema.FileFormat(db).level
-    except sqlite3.Error:
+    except (sqlite3.Error, OSError):
         return 0
 
 
 def size_limit_of(path: Path) -> int | None:
     """Return the `max_dict_bytes` that the file in a directory records, if any. This does not lock the directory."""
     try:
-        with closing(_peek(path / FILE_NAME)) as db:
+        with reading_database(path / FILE_NAME) as db:
             row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
             return None if row is None else decode_limit(row[0]).bytes
-    except (sqlite3.Error, TypeError, msgspec.MsgspecError):
+    except (sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
         return None
-
-
-def _peek(file: Path) -> sqlite3.Connection:
-    return sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=1)
 
 
 def read_note(path: Path) -> str:

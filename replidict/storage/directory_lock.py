@@ -19,8 +19,8 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -48,6 +48,26 @@ def is_locked(directory: Path) -> bool:
     except OSError as error:
         return isinstance(error, BlockingIOError)
     return False
+
+
+@contextmanager
+def keeping_nodes_out(directory: Path) -> Iterator[None]:
+    """Hold a shared lock during the block, which needs no permission to write. Raises `StorageError` if a node runs."""
+    try:
+        descriptor = os.open(directory / NAME, os.O_RDONLY)
+    except FileNotFoundError:  # no node uses this directory: it is a copy of a node's directory
+        yield
+        return
+    except OSError as error:
+        raise StorageError(f"{directory}: can't be read: {error}") from error
+    try:
+        lock(descriptor, shared=True)
+    except OSError as error:
+        raise in_use(directory) from error
+    else:
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def is_provisional(directory: Path) -> bool:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import datetime as dt
-import os
-import shutil
 import sqlite3
 import struct
-import tempfile
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -23,9 +20,9 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.member_names import without_id
 from replidict.protocol.peer_messages import Entry
-from replidict.runtime.operating_system import lock, sqlite_uri
+from replidict.runtime.operating_system import sqlite_uri
 from replidict.storage import atomic_files, directory, schema
-from replidict.storage.damage import FAILURES, damaged, is_damage
+from replidict.storage.damage import FAILURES, damaged, is_io_error, is_unreadable
 from replidict.storage.database import (
     check_format,
     check_inside,
@@ -36,12 +33,12 @@ from replidict.storage.database import (
     refusing,
 )
 from replidict.storage.directory import FILE_NAME, Directory, read_note
-from replidict.storage.directory_lock import in_use, is_locked
+from replidict.storage.directory_lock import is_locked, keeping_nodes_out
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.log import log_rows
 from replidict.storage.snapshot import check_rows, nothing
 from replidict.storage.store import Store
-from replidict.storage.write_ahead_log import wal_of
+from replidict.storage.write_ahead_log import reading_database, size_of, wal_of
 
 # -- inspection -------------------------------------------------------------------------------------------------------
 #
@@ -49,8 +46,7 @@ from replidict.storage.write_ahead_log import wal_of
 #
 # Rules:
 #
-# 1. The database and its write-ahead log are not changed. SQLite only creates an index beside them (`-shm`). If that
-#    fails, a copy of the files is read instead.
+# 1. No file is changed (see `reading_database`).
 # 2. The directory's lock is taken in shared mode, so that no process opens the node in the meantime. A shared lock
 #    needs no permission to write.
 # 3. The file is checked in the same way as when the node starts. If it is damaged, everything that can still be read is
@@ -156,21 +152,8 @@ class Inspected:
 def locked(path: Path) -> Iterator[None]:
     """Lock this directory during the block. Raises `StorageError` if it contains no node, or if the node is running."""
     check_is_node(path)
-    try:
-        descriptor = os.open(path / "lock", os.O_RDONLY)
-    except FileNotFoundError:  # no node uses this directory: it is a copy of a node's directory
+    with keeping_nodes_out(path):
         yield
-        return
-    except OSError as error:
-        raise StorageError(f"{path}: can't be read: {error}") from error
-    try:
-        lock(descriptor, shared=True)
-    except OSError as error:
-        raise in_use(path) from error
-    else:
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def check_is_node(path: Path) -> None:
@@ -198,13 +181,10 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             check_outside(file, synced=not is_unsynced(path))
         except StorageError as error:
             damage = str(error)
-        sizes = [each.stat().st_size if each.exists() else 0 for each in (file, wal_of(file))]
+        sizes = [size_of(file), size_of(wal_of(file))]
         written = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
-        with ExitStack() as ends:
-            mark = read_mark(path)
-            db = ends.enter_context(
-                closing(sqlite3.connect(readable(file, ends, has_lock=True), uri=True, isolation_level=None))
-            )
+        mark = _readable_mark(path)
+        with reading_database(file, has_lock=True) as db:
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
@@ -234,7 +214,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             identity = metadata["identity"]
             addresses = _addresses(db) | {identity.node_id: identity.address}
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
-        if damage is None and is_damage(error):
+        if damage is None and is_unreadable(error):
             raise damaged(file, f"can't be read: {error}") from error
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
@@ -269,33 +249,14 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     )
 
 
-def readable(file: Path, ends: ExitStack, *, has_lock: bool = False) -> str:
-    """Return a URI with which SQLite can read this file without changing it (rule 1). Any files that are created for
-    this are removed when `ends` is closed, except those that a node may be using, unless the caller `has_lock`."""
-    uri = sqlite_uri(file)
-    shm = Path(f"{file}-shm")
-    if not wal_of(file).exists():
-        return f"{uri}?immutable=1"
-    if has_lock and not os.path.lexists(shm):
-        ends.callback(atomic_files.remove, shm)
+def _readable_mark(path: Path) -> HighWaterMark | None:
+    """Like `read_mark`, but return None after a read error, which `check_outside` reports."""
     try:
-        with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as db:
-            db.execute("PRAGMA schema_version").fetchone()
-        return f"{uri}?mode=ro"
-    except sqlite3.OperationalError as error:  # SQLite can't create the index here, or the file is damaged
-        if not has_lock and error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
-            raise  # a node may be running, so a copy would be torn
-    temporary = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
-    copied = temporary / FILE_NAME
-    try:
-        for source, target in ((file, copied), (wal_of(file), wal_of(copied))):
-            shutil.copyfile(source, target)
+        return read_mark(path)
     except OSError as error:
-        raise StorageError(
-            f"{file}: can't be read where it is, nor copied to {temporary.parent}: {error}. Set TMPDIR to a directory "
-            "that has room for it"
-        ) from error
-    return sqlite_uri(copied)
+        if not is_io_error(error):
+            raise
+        return None
 
 
 def _log(
@@ -388,8 +349,7 @@ def _look_for_damage(path: Path) -> Finding | None:
             return None
         check_outside(file, synced=synced)
         mark = read_mark(path)
-        with ExitStack() as ends:
-            db = ends.enter_context(closing(sqlite3.connect(readable(file, ends), uri=True, isolation_level=None)))
+        with reading_database(file) as db:
             db.execute("BEGIN")
             store = _checked_store(db, file, mark)
             check_rows(db, store.applied, nothing)
@@ -397,6 +357,11 @@ def _look_for_damage(path: Path) -> Finding | None:
         return Finding(error.finding, may_lack_writes=True)
     except schema.Damage as error:  # only in the state table
         return Finding(f"{file}: {error}", may_lack_writes=False)
+    except (StorageError, *FAILURES) as error:
+        cause = (error.__cause__ or error) if isinstance(error, StorageError) else error
+        if not is_io_error(cause):
+            raise
+        return Finding(f"{file}, or a file beside it, can't be read: {cause}", may_lack_writes=True)
     return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False) if store.needless_damage else None
 
 

@@ -24,7 +24,6 @@ from replidict.machine.queues import Series
 from replidict.machine.size.quotas import QUOTA_ROW, accounts_in
 from replidict.machine.state_machine import LoadedState, ReplacedState
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import sqlite_uri
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import atomic_files, disk_space, schema
 from replidict.storage.atomic_files import remove
@@ -42,6 +41,7 @@ from replidict.storage.state.state_table import (
     session_rows,
     unfinished,
 )
+from replidict.storage.write_ahead_log import immutable_uri
 from replidict.version import OLDEST
 
 logger = Logger(__name__)
@@ -213,7 +213,7 @@ def _read(
 ) -> tuple[Snapshot, _Read]:
     """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
-        uri = f"{sqlite_uri(path)}?mode=ro"
+        uri = immutable_uri(path)
         with path.open("rb") as file, closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             number = format_of(db)
             with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
@@ -300,7 +300,7 @@ def restore(backup: Path, path: Path, address: str, progress: Progress = no_prog
         raise StorageError(f"{backup}: not a backup, but a snapshot that one node was sending to another")
 
     def copy_rows(db: sqlite3.Connection) -> Applied:
-        db.execute("ATTACH ? AS backup", (f"{sqlite_uri(backup)}?mode=ro",))
+        db.execute("ATTACH ? AS backup", (immutable_uri(backup),))
         db.execute("INSERT INTO state SELECT * FROM backup.state")
         if has_system_rows(held.format):
             db.execute("INSERT INTO kept SELECT * FROM backup.kept")

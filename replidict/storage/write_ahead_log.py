@@ -1,4 +1,4 @@
-"""The write-ahead log beside a node's file: how it is checked, and when it is copied to the database.
+"""The write-ahead log beside a node's file: how it is checked, read, and copied to the database.
 
 SQLite reads its log up to the first frame with a wrong checksum, and ignores the rest as if it had never been
 written. After a crash, this is correct, because the end of the log may be only half written. But if the log is
@@ -41,18 +41,21 @@ The file `database.UNSYNCED` marks such a log, and the check is then skipped.
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import struct
 import sys
+import tempfile
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import BinaryIO, Literal
 
+from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
@@ -66,8 +69,9 @@ from replidict.runtime.operating_system import (
     sqlite_uri,
     sync_descriptor,
 )
-from replidict.storage import high_water_mark, schema
-from replidict.storage.damage import sqlite_code
+from replidict.storage import atomic_files, high_water_mark, schema
+from replidict.storage.damage import is_io_error, sqlite_code
+from replidict.storage.directory_lock import is_locked, keeping_nodes_out
 from replidict.storage.disk_space import NO_ROOM
 from replidict.storage.high_water_mark import EXACT, HighWaterMark, read_mark
 
@@ -262,6 +266,97 @@ def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int
         first = (first + one + second) & _MASK
         second = (second + other + first) & _MASK
     return first, second
+
+
+# -- reading a node's file --------------------------------------------------------------------------------------------
+#
+# Even a read-only connection changes a directory. SQLite creates a log and its index (`-shm`), rebuilds an index that
+# no process uses, and deletes the log if the database is empty.
+
+_BLOCK = 4096  # how much of a file is given up after a read error
+
+
+@contextmanager
+def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.Connection]:
+    """Open a node's file in autocommit mode, and leave its directory as it is. The node may be running, unless the
+    caller `has_lock`. Raises `StorageError`, `OSError` or `sqlite3.Error`."""
+    with ExitStack() as ends:
+        if size_of(file) < _SECTOR or not wal_of(file).exists():
+            uri = immutable_uri(file)
+        elif not has_lock and is_locked(file.parent):
+            uri = f"{sqlite_uri(file)}?mode=ro"
+        else:
+            uri = _uri_after_crash(file, ends, has_lock=has_lock)
+        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
+            yield db
+
+
+def _uri_after_crash(file: Path, ends: ExitStack, *, has_lock: bool) -> str:
+    """Return a URI for a file that has a log, but no running node. Closing `ends` removes what was created for this."""
+    try:
+        with wal_of(file).open("rb") as wal:
+            if not _Chain(wal.read(HEADER_BYTES)).has_header:  # SQLite would ignore all frames
+                return immutable_uri(file)
+            while wal.read(SPARE_BYTES):
+                pass
+    except FileNotFoundError:  # the node has just closed
+        return immutable_uri(file)
+    except OSError as error:
+        if not is_io_error(error):
+            raise
+        return _uri_of_copy(file, ends)  # SQLite would give up, instead of reading the frames before the bad block
+    uri = f"{sqlite_uri(file)}?mode=ro"
+    index = Path(f"{file}-shm")
+    if os.path.lexists(index):
+        uri += "&readonly_shm=1"  # SQLite then builds an index in memory
+    else:
+        ends.callback(atomic_files.remove if has_lock else _remove_unless_used, index)
+    try:
+        with closing(sqlite3.connect(uri, uri=True)) as db:
+            db.execute("PRAGMA schema_version").fetchone()
+    except sqlite3.OperationalError as error:
+        if not has_lock and sqlite_code(error) not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
+            raise  # a node may have started, so a copy would be torn
+        return _uri_of_copy(file, ends)  # SQLite can't create the index here
+    return uri
+
+
+def _remove_unless_used(index: Path) -> None:
+    with suppress(StorageError), keeping_nodes_out(index.parent):
+        atomic_files.remove(index)
+
+
+def _uri_of_copy(file: Path, ends: ExitStack) -> str:
+    temporary = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
+    copied = temporary / file.name
+    try:
+        _copy_readable(file, copied)
+        _copy_readable(wal_of(file), wal_of(copied))
+    except OSError as error:
+        raise StorageError(
+            f"{file}: can't be read where it is, nor copied to {temporary.parent}: {error}. Set TMPDIR to a directory "
+            "that has room for it"
+        ) from error
+    return sqlite_uri(copied)
+
+
+def _copy_readable(source: Path, target: Path) -> None:
+    """Copy a file, with zeros in place of the blocks that the disk can't read."""
+    try:
+        shutil.copyfile(source, target)
+        return
+    except OSError as error:
+        if not is_io_error(error):
+            raise
+    with source.open("rb", buffering=0) as raw, target.open("wb") as copy:
+        for offset in range(0, size_of(source), _BLOCK):
+            try:
+                block = read_at(raw.fileno(), _BLOCK, offset)
+            except OSError as error:
+                if not is_io_error(error):
+                    raise
+                block = bytes(_BLOCK)
+            copy.write(block)
 
 
 # -- the log of a running node ----------------------------------------------------------------------------------------

@@ -20,11 +20,12 @@ from unittest import mock
 
 import pytest
 
-from replidict import Options, StorageError
+from replidict import Archive, HistoryLost, Options, StorageError
 from replidict.node import backups
-from replidict.storage.directory import FILE_NAME
+from replidict.storage.directory import FILE_NAME, identity_of
 from replidict.version import LEVEL
 from tests.support.clusters import STEADY, cluster, node_of, open_member, standing_still, wait_until
+from tests.support.command import inspect, on_disk
 from tests.support.repairs import wait_for_voters
 from tests.support.storage import FRAME, WAL, in_memory, rig, written
 from tests.support.syncs import around_syncs
@@ -196,3 +197,23 @@ def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> 
                     member.check_repair(damaged)
     assert not unnoticed, "\n".join(unnoticed)
     assert needed == {FILE_NAME, WAL} & files.keys(), "a member can do without its other files"
+
+
+@pytest.mark.parametrize("ending", ["close", "kill"])
+def test_no_reader_changes_a_damaged_directory(member: Member, ending: str) -> None:
+    """Not a byte, name or time of its files changes. `Archive` reads as `restore`, `history` and `revert` do, and
+    `identity_of` as the commands that look for a directory's node."""
+    files = member.files_after[ending]
+    one_of_each_kind = {Path(name).suffix or name: name for name in files}
+    for name in {FILE_NAME, *one_of_each_kind.values()}:
+        others = {other: files[other] for other in files if other != name}
+        damages = {re.sub(r"\d+", "", damage): left for damage, left in damaged_versions(name, files[name])}
+        for damage, left in damages.items():
+            put_files(member.path, others if left is None else others | {name: left})
+            before = on_disk(member.path)
+            identity_of(member.path)
+            for location in (member.path, member.path / FILE_NAME):
+                assert inspect(location).exit_code in (0, 5), f"{name}: {damage}"
+            with suppress(HistoryLost, StorageError):
+                Archive(member.path).at(None)
+            assert on_disk(member.path) == before, f"{name}: {damage}"

@@ -9,6 +9,8 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from io import FileIO
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -363,6 +365,93 @@ def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
     connect(killed / FILE_NAME, "fsync").close()
     zero_page(killed / FILE_NAME, (killed / FILE_NAME).read_bytes().index(b"c" * 2500))
     assert restore_as_advised(killed).items() >= ORDERS.items()
+
+
+@pytest.mark.parametrize("size", [0, 1, 50])
+def test_the_history_is_saved_if_nothing_is_left_of_the_database(tmp_path, size):
+    """SQLite takes such a file for a new database."""
+    with ReplicatedDict(tmp_path / "first") as d:
+        write_orders(d)
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "n")
+    with ReplicatedDict(tmp_path / "n"):
+        wait_until(lambda: any(tmp_path.glob("n/snapshots/*.db")), "there is a snapshot")
+    os.truncate(tmp_path / "n" / FILE_NAME, size)
+    assert restore_as_advised(tmp_path / "n") == ORDERS
+
+
+def test_a_damaged_history_does_not_cost_an_intact_database(stopped, tmp_path, caplog):
+    """A restore of the latest state then does without the history, and says so."""
+    with ReplicatedDict(stopped, options=Options(log_retain=2)):
+        wait_until(lambda: any(stopped.glob("history/*/*.log")), "there is a segment")
+    for file in (*stopped.glob("history/*/*.log"), *stopped.glob("snapshots/*.db")):
+        os.truncate(file, 100)
+    ReplicatedDict.restore(stopped, tmp_path / "restored")
+    assert content_of(tmp_path / "restored") == ORDERS
+    wait_until(lambda: "its intact database is used" in caplog.text, "the restore warns")
+
+
+def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
+    """The disk can't read one block of the write-ahead log. On btrfs and ZFS, a flipped bit has the same effect."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    bad = (killed / WAL).read_bytes().index(b"order 10 is")
+    real_open = Path.open
+    real_read_at = write_ahead_log.read_at
+
+    class BadFile(FileIO):
+        def read(self, size=-1):
+            return read_at(self.fileno(), size, self.seek(size, os.SEEK_CUR) - size)
+
+    def read_at(descriptor, size, offset):
+        if offset <= bad < offset + size and os.path.samestat(os.fstat(descriptor), (killed / WAL).stat()):
+            raise FAILED
+        return real_read_at(descriptor, size, offset)
+
+    def open_path(path, *arguments, **options):
+        return BadFile(path) if path == killed / WAL else real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", open_path)
+    monkeypatch.setattr(write_ahead_log, "read_at", read_at)
+    monkeypatch.setattr("shutil.copyfile", Mock(side_effect=FAILED))
+    inspected = run("inspect", killed)
+    assert inspected.exit_code == 5 and "DAMAGED" in inspected.output
+    (revision,) = re.findall(r"Input/output error.*--at (\d+)", run("restore", killed, tmp_path / "new").output)
+    assert revision in ("9", "10")  # the block may begin in the frame before
+    assert run("restore", killed, tmp_path / "new", "--at", revision).exit_code == 0
+    assert content_of(tmp_path / "new") == dict(list(ORDERS.items())[: int(revision)])
+
+
+@needs_linux("a file that can't be read")
+@pytest.mark.parametrize("name", ["mark", "history/*/committed"])
+def test_a_small_file_that_the_disk_cannot_read_does_not_cost_the_dict(stopped, name):
+    """The database has everything."""
+    (file,) = stopped.glob(name)
+    file.unlink()
+    file.symlink_to("/proc/self/mem")
+    assert dict(Archive(stopped).at(len(ORDERS))) == ORDERS
+    assert "state table" in run("inspect", stopped).output
+
+
+@pytest.mark.parametrize("stage", ["moving", "joining", "admitted", "loading"])
+def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tmp_path, stage):
+    """The error says that data is missing, and where the member's old files are."""
+    path = tmp_path / "member"
+    old = image(stopped, path / "damaged")
+    if stage in ("moving", "joining"):
+        (path / "joining").touch()
+    else:
+        with rig(path, founders=["a:1", "b:1"]) as node:
+            node.store.file.put_metadata(joined_at=50)
+            if stage == "loading":
+                node.put("k", 1)
+    if stage == "moving":
+        (old / "mark").rename(path / "mark")
+    refused = run("restore", path, tmp_path / "new")
+    assert refused.exit_code == 5 and str(old) in refused.output and not (tmp_path / "new").exists()
+    assert ("--at 1" in refused.output) is (stage == "loading")
+    assert ("First move mark there" in refused.output) is (stage == "moving")
 
 
 @pytest.mark.parametrize("row", ["1, NULL, x'', 0, 0", "1, 1, NULL, 0, 0"])
