@@ -48,7 +48,7 @@ class HighWaterMark:
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         """Open or create the file. Raises `OSError`."""
         self._noted: tuple[schema.Vote, int] | None = None
-        self._synced = self._noted
+        self._synced: tuple[schema.Vote, int] | None = None
         self._descriptor = os.open(path, flags | BINARY, 0o600)
         try:
             self._number, self._term, self._cuts, self._last_index, self._vote = max(
