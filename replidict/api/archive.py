@@ -120,8 +120,9 @@ class Archive:
         All keys are loaded into memory. The values of a large dict are kept in a temporary file.
 
         The state at a time never includes a later write, and may lack those of the second before. Times come from the
-        leader's clock. If that was set back, a time that occurred twice means its first occurrence. A member that is
-        stopped or cut off gives its last state for any later time.
+        leader's clock. Writes from a clock that was wrong are dated by those around them. If a time is still
+        ambiguous, it means its first occurrence, a warning names the revisions to choose from, and `revert` refuses the
+        state. A member that is stopped or cut off gives its last state for any later time.
 
         Args:
             when: A revision, a `datetime` with a time zone, or None for the latest state.
@@ -132,6 +133,12 @@ class Archive:
             StorageError: There is no archive at this location, or one of its files is damaged.
             ValueError: `when` is negative, or has no time zone.
         """
+        past = self._at(when, progress)
+        if past._state.ambiguity is not None:
+            logger.warning("%s", past._state.ambiguity)
+        return past
+
+    def _at(self, when: int | dt.datetime | None, progress: Progress) -> Past:
         check_when(when)
         state = reading(self._location, partial(state_at, when=when, codec=self._codec, progress=progress))
         return Past(state, partial(value_of, labelled(self._codec, state.is_fully_labelled).decode))
@@ -219,10 +226,12 @@ def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) 
 
 
 def reverting(core: DictCore[Any, Any], past: Past) -> Reverting:
-    """Prepare to make a view equal to an earlier state. Raises `TypeError` if `past` is something else."""
+    """Prepare to make a view equal to an earlier state. Raises `TypeError` if `past` is something else, and
+    `HistoryLost` if its time is ambiguous."""
     if not isinstance(past, Past):
         raise TypeError(f"revert needs what Archive.at returns, not a {type(past).__name__}")
     state = past._state
+    state.refuse_if_ambiguous()
     return Reverting(
         core.keyspace, state, lambda: max(int((time.time() - state.epoch) * 1000), state.coordination.clock.now)
     )

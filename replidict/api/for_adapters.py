@@ -41,6 +41,7 @@ from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option
 from replidict.options import warn_of_missing_unit as warn_of_missing_unit
+from replidict.runtime import wall_times as wall_times
 from replidict.runtime.operating_system import SECONDS_MAX as SECONDS_MAX
 from replidict.runtime.operating_system import path_in_url as path_in_url
 from replidict.runtime.operating_system import signal_self as signal_self

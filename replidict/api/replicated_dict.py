@@ -2519,7 +2519,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             StorageError: A file is damaged, or `path` already contains a node; nothing was changed.
-            HistoryLost: The archive doesn't have that state; nothing was changed.
+            HistoryLost: The archive doesn't have that state, or `at` is ambiguous; nothing was changed.
             ValueError: `address` or `at` is invalid, or `path` is empty.
         """
         warn_of_remote_directory(path)
@@ -2549,6 +2549,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             TypeError: `past` doesn't come from `Archive.at`.
+            HistoryLost: A wrong clock makes the time of `past` ambiguous; nothing was changed.
             NotCommitted, OutcomeUnknown: A write has failed. Earlier writes of this call have taken effect.
             ReadTimeout: The current keys could not be read; nothing was changed.
 

@@ -5,9 +5,11 @@ Rules:
 1. A replay starts from the newest snapshot that is not too new, and never crosses a gap in the log.
 2. The state at a revision is the one just before the next revision begins, even in the middle of a log entry. So it
    includes what was changed since without a revision, such as a ttl or the attempts of a job.
-3. The state at a time ends before the first write that may be later (see `stamps`), even if the clock was set back
-   afterwards. If the archive can't tell when the writes before that were made, there is no such state.
+3. The state at a time ends before the first write that may be later (see `stamps`). If the archive can't tell when the
+   writes before that were made, there is no such state.
 4. A state from before the latest part began comes from the latest of the earlier parts that has it.
+5. Stamps from a wrong clock are dated by those around them (see `timeline`). If a time is still ambiguous, it means its
+   first occurrence. That state can be read, but nothing may be reverted or restored to it.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import takewhile
 from typing import TypeAlias, TypeVar
 
 from typing_extensions import override
@@ -25,7 +28,8 @@ from replidict.archive import value_file
 from replidict.archive.files import Owner, SnapshotFile, local_time
 from replidict.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.archive.stamps import Stamp, stamp_of
-from replidict.errors import HistoryLost, StorageError, brief, counted
+from replidict.archive.timeline import Stamped, ends_at
+from replidict.errors import HistoryLost, StorageError, brief, counted, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
 from replidict.machine.codec import Codec
@@ -37,6 +41,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, share_of
+from replidict.runtime.wall_times import is_impossible
 from replidict.version import OLDEST
 
 logger = Logger(__name__)
@@ -95,8 +100,12 @@ class Replay(StateMachine):
         self._digest = NoDigest()
         self.stamp: Stamp | None = None
         """The stamp that belongs to the entry that was applied last, if it is known."""
-        self.epoch = (base.time or time.time()) - self.coordination.clock.now / 1000
+        self._now = time.time()
+        self._latest: float = 0 if is_impossible(base.time, self._now) else base.time  # that `epoch` was taken from
+        self.epoch = (self._latest or self._now) - self.coordination.clock.now / 1000
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
+        self.ambiguity: HistoryLost | None = None
+        """Names the revisions to choose from, if the time that was asked for may also mean another state (rule 5)."""
         self._base = base
         self._values = value_file.ValueFile()
         self.rose_at: int | None = None
@@ -113,6 +122,11 @@ class Replay(StateMachine):
         elif self._base.time:
             when = f"written after a snapshot of {local_time(self._base.time)}"
         return describe_state(self._revision, self.source.owner.cluster_id, when)
+
+    def refuse_if_ambiguous(self) -> None:
+        """Raise `HistoryLost` unless data may be replaced with this state (rule 5)."""
+        if self.ambiguity is not None:
+            raise_copy(self.ambiguity)
 
     def before_rise(self) -> Replay:
         """Return this revision as it was before the feature level rose, so that the previous release can open it."""
@@ -198,7 +212,10 @@ class Replay(StateMachine):
     def _apply_entry(self, entry: Entry) -> None:
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp = stamp
-            self.epoch = stamp.time - stamp.cluster_ms / 1000
+            # By a clock that was behind, keys would seem to have expired, and a revert would not bring them back.
+            if stamp.time >= self._latest and not is_impossible(stamp.time, self._now):
+                self._latest = stamp.time
+                self.epoch = stamp.time - stamp.cluster_ms / 1000
         before = self._revision
         level = self.level
         try:
@@ -274,10 +291,66 @@ def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progres
             replay.discard()
             raise history_lost(source, codec, f"revision {when}", replay)
         return replay.before_rise()
+    if when is None:
+        return _state_at_index(source, source.last_index, when, codec, progress)
+    seconds = when.timestamp()
+    marks = _stamps_around(source, seconds)
+    ends = ends_at(marks, seconds, time.time(), source.last_index)
+    if len(ends) == 1:
+        logger.warning("%s has times from a wrong clock, so it dates those writes by the others", source.name)
+        before = [mark.entry for mark in marks if mark.entry <= ends[0]]
+        index = ends[0] if before and source.reach(before[-1]) >= ends[0] else None
+        return _state_at_index(source, index, when, codec, progress)
+    ambiguity = _ambiguity(source, ends, when, codec) if ends else None
+    try:
+        replay = _state_at_index(source, _index_at(source, seconds), when, codec, progress)
+    except HistoryLost as error:
+        raise ambiguity or error from None
+    replay.ambiguity = ambiguity
+    return replay
+
+
+def _ambiguity(source: Contents, ends: list[int], when: dt.datetime, codec: Codec) -> HistoryLost | None:
+    """Return an error that names the revisions at these indexes, or None if they are all the same."""
+    revisions: set[int] = set()
+    is_complete = True
+    for index in ends:
+        base = _base_for(source, index)
+        if base is None:
+            is_complete = False
+        else:
+            revisions.add(_revision_at(source, base, index, codec))
+    if not revisions or (is_complete and len(revisions) == 1):
+        return None
+    choices = [f"revision {each}" for each in sorted(revisions)] + ([] if is_complete else ["one that it lacks"])
+    return HistoryLost(
+        f"{when.isoformat(' ', 'seconds')} is ambiguous in {source.name}, because a clock is or was wrong. It may mean "
+        f"{' or '.join(choices)}. Compare them with `replidict history`, and give a revision instead of the time",
+        min(revisions),
+        max(revisions),
+    )
+
+
+def _base_for(source: Contents, index: int) -> SnapshotFile | None:
+    """Return the snapshot from which a replay leads to an index, if there is one."""
+    base = next((file for file in reversed(source.snapshots) if file.index <= index), None)
+    return None if base is None or source.reach(base.index) < index else base
+
+
+def _revision_at(source: Contents, base: SnapshotFile, index: int, codec: Codec) -> int:
+    replay = Replay(source, base, codec)
+    replay.run(index)
+    replay.discard()
+    return replay.revision
+
+
+def _state_at_index(
+    source: Contents, index: int | None, when: dt.datetime | None, codec: Codec, progress: Progress
+) -> Replay:
+    """Return the state at the index that was found for a time, or for the end. `index` is None if there is none."""
     what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
-    index = source.last_index if when is None else _index_at(source, when.timestamp())
-    base = next((file for file in reversed(source.snapshots) if index is not None and file.index <= index), None)
-    if index is None or base is None or source.reach(base.index) < index:
+    base = None if index is None else _base_for(source, index)
+    if index is None or base is None:
         if when is not None and source.segments and not any(file.time for file in source.segments):
             what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
         raise history_lost(source, codec, what)
@@ -325,6 +398,27 @@ def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
         yield from ((entry.index, stamp) for entry in entries if (stamp := stamp_of(entry.command)))
 
 
+def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
+    """Return the stamps from the latest ones before a time to the end, because any later one may show that the clock
+    was wrong. Damaged segments are left out, so that they don't keep anyone from an earlier state."""
+    earlier = list(takewhile(lambda file: file.time <= seconds, source.segments))
+    latest = max(reversed(earlier), key=lambda file: file.time, default=None)
+    after = 0 if latest is None else latest.first - 1
+    found: list[Stamped] = []
+    for file in sorted(source.segments, key=lambda file: (file.first, -file.last)):
+        if file.last <= after or not file.time:
+            continue
+        try:
+            entries = source.read(file)[max(after + 1 - file.first, 0) :]
+        except StorageError as error:
+            if has_vanished(error):
+                raise
+            continue
+        found += (Stamped(each.index, each.term, stamp) for each in entries if (stamp := stamp_of(each.command)))
+        after = file.last
+    return found
+
+
 def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> HistoryLost:
     """Return an error that says what the archive has instead. `ended` is a replay that has met a gap or the end."""
     parts: dict[int, list[SnapshotFile]] = {}
@@ -338,10 +432,7 @@ def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None
             current = ended.revision
         elif last > files[-1].index:
             with suppress(StorageError):
-                replay = Replay(source, files[-1], codec)
-                replay.run(last)
-                replay.discard()
-                current = replay.revision
+                current = _revision_at(source, files[-1], last, codec)
         has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
     text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
     for last in parts:

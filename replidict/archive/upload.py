@@ -11,8 +11,8 @@ Rules:
    the term of the file's last entry (see `machine.term_ids`). If the cluster's log differs there, it begins a new part.
 4. A snapshot is uploaded if the log doesn't lead to the present, or has grown long, or the last snapshot is old.
 5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
-6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's
-   clock may be wrong, so the storage's own clock must agree: it has seen that much time pass until the latest upload.
+6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's clock
+   may be wrong, so the storage's own must have seen that much time pass until the latest upload (see `retention`).
 7. A file is damaged if it no longer has the size that it was written with. A segment that another process has written
    is read once instead, and so is the header of the newest snapshot. A damaged file counts as missing, and is deleted
    once the latest state can be restored again.
@@ -43,6 +43,7 @@ from replidict.archive.files import (
 )
 from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of
 from replidict.archive.places import UNFINISHED, ArchivePlace
+from replidict.archive.retention import confirmed_time, older_than
 from replidict.errors import ClosedError, ReplidictError, StorageError
 from replidict.options import MiB, Options
 from replidict.protocol.peer_messages import Entry
@@ -497,13 +498,14 @@ class Uploader:
         """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
         retain = self._options.archive_retain
         snapshots = self._files.snapshots
-        old = [
-            file for file in snapshots if file.time + 1 <= self._now() - retain and _expired(self._files, file.index)
-        ]
+        old = [file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)]
         if not old:
             return 0
         with self._request():
             latest = part.written_at(_names_at(self._files, self._files.end)[-1])
+        with self._request():
+            earlier = part.written_at(snapshots[-2:][0].name)
+        latest = confirmed_time(latest, earlier, self._options.archive_interval + 1 + self._every(SNAPSHOT_EVERY))
         for file in reversed(old):
             with self._request():
                 written = part.written_at(file.name)

@@ -192,7 +192,7 @@ def revert(
     hint_at_prefix(prefix, (prefix or "").rstrip("*") or "no --prefix")
     with _open(archive, node, timeout, protection) as d:
         with progress("Reading") as show:
-            past = Archive(archive).at(when, progress=show)
+            past = Archive(archive)._at(when, show)
         core = core_of(d if prefix is None else d.sub(prefix))
         plan = reverting(core, past)
         counts = core.run(plan.compare, timeout)

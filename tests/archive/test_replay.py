@@ -7,6 +7,7 @@ import random
 import shutil
 import struct
 import tarfile
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -203,6 +204,38 @@ def test_a_clock_that_is_set_back_between_two_writes(d):
         stamper._cluster_ms = lambda elapsed=elapsed: 1000 * elapsed
         write_at(d, (seconds, value))
     assert [at(d, seconds) for seconds in (200, 299, 302)] == ["a", "a", "after it was set back"]
+
+
+def test_nothing_goes_back_to_an_ambiguous_time(d, tmp_path, caplog):
+    """Its first occurrence can be read. The warning and the errors name both revisions."""
+    write_at(d, (100, "a"), (7300, "ahead"), (110, "corrected"), (120, "a mistake"))
+    path = runner_of(d).path
+    when = NOON + dt.timedelta(seconds=115)
+    past = Archive(path).at(when)
+    assert past["k"] == "a" and "revision 1 or revision 3" in caplog.text
+    with pytest.raises(HistoryLost, match=r"clock.*revision 1 or revision 3"):
+        d.revert(past)
+    with pytest.raises(HistoryLost, match="revision 1 or revision 3"):
+        ReplicatedDict.restore(path, tmp_path / "restored", at=when)
+    assert d["k"] == "a mistake" and not (tmp_path / "restored").exists()
+
+
+def test_a_write_from_the_future_does_not_hide_later_ones(d, caplog):
+    """So the time is not ambiguous."""
+    write_at(d, (100, "a"), (1e10, "ahead"), (110, "corrected"), (120, "a mistake"))
+    d.revert(Archive(runner_of(d).path).at(NOON + dt.timedelta(seconds=115)))
+    assert d["k"] == "corrected" and "wrong clock" in caplog.text
+
+
+@pytest.mark.parametrize("behind", [86_400, 1.7e9])
+def test_a_clock_that_was_behind_lets_no_key_expire_in_a_revert(d, behind):
+    """By the last stamp, the key's hour would be long over."""
+    d.set("session", 1, ttl=3600)
+    write_at(d, (time.time() - behind - NOON.timestamp(), "behind"))
+    past = Archive(runner_of(d).path).at()
+    del d["session"]
+    d.revert(past)
+    assert 3000 < d.ttl("session") <= 3601
 
 
 def test_no_times_below_level_5(tmp_path):
