@@ -20,6 +20,8 @@ Rules:
    back, so a stale read would undo another process's change.
 7. If a dict that the store has connected stops, the watching thread connects again. The scheduler's thread then renews
    the candidacy, because a shutdown holds the scheduler's lock while it waits for the watching thread.
+8. A job remembers when its next run time was stored. If that moment can't be right, the time comes from a wrong clock,
+   and is computed again.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from __future__ import annotations
 import datetime as dt
 import pickle as pickles
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -57,7 +60,7 @@ from replidict import (
     Transaction,
     Watch,
 )
-from replidict.api.for_adapters import Lookup
+from replidict.api.for_adapters import Lookup, wall_times
 from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
@@ -82,9 +85,14 @@ RETRY_LOST = dt.timedelta(minutes=1)
 SHUTDOWN_POLL = 1.0
 """How often the leader checks whether its scheduler is shutting down, in seconds."""
 
+_TIMES = ("next_run_time", "stored_at")
+
 Stored: TypeAlias = dict[str, Any]
 """A stored job. `next_run_time` is None if the job is paused. The rest of the job's state is stored as plain values
-under `job`, or as a pickle under `pickle`."""
+under `job`, or as a pickle under `pickle`. `stored_at` is a Unix time (rule 8), which releases before 0.8.0 omit."""
+
+_Listed: TypeAlias = tuple[dt.datetime, str, Stored]
+"""The time by which a job is sorted, its key, and the job."""
 
 
 class ReplidictJobStore(BaseJobStore):
@@ -285,7 +293,10 @@ class ReplidictJobStore(BaseJobStore):
         for job_id, (due, then) in list(self._unstored.items()):
             self._advance(job_id, due, then)
             del self._unstored[job_id]
-        jobs = list(self._jobs(now))
+        found = self._stored_jobs()
+        if self._correct_times(found):
+            found = self._stored_jobs()
+        jobs = list(self._jobs(found, now))
         self._due = {job.id: (job, job.next_run_time) for job in jobs if job.next_run_time is not None}
         return jobs
 
@@ -295,16 +306,17 @@ class ReplidictJobStore(BaseJobStore):
             return None
         try:
             self._d.barrier()  # rule 6
-            at = next((job.next_run_time for job in self._jobs()), None)
+            at = next((job.next_run_time for job in self._jobs(self._stored_jobs())), None)
         except ReplidictError:  # rule 4: `get_due_jobs` will raise it
             return dt.datetime.now(dt.UTC) + RETRY
         latest = dt.datetime.now(dt.UTC) + RETRY_LOST
-        return min(at or latest, latest) if self._lost else at
+        is_clock_unset = time.time() < wall_times.EARLIEST  # the scheduler would sleep for decades
+        return min(at or latest, latest) if self._lost or is_clock_unset else at
 
     @override
     def get_all_jobs(self) -> list[Job]:
         self._d.barrier()  # rule 6
-        return list(self._jobs())
+        return list(self._jobs(self._stored_jobs()))
 
     def _key(self, job_id: str) -> str:
         return fitted(self._d, self._prefix, f"{job_id}")
@@ -315,9 +327,8 @@ class ReplidictJobStore(BaseJobStore):
             return True
         return self._leadership is not None and self._leadership.is_leader
 
-    def _jobs(self, until: dt.datetime | None = None) -> Iterator[Job]:
-        """Yield the jobs that can be restored, sorted by their next run time, with paused jobs last. With `until`,
-        yield only the jobs that are due by then."""
+    def _stored_jobs(self) -> list[_Listed]:
+        """Return the jobs that can be decoded, sorted by their next run time, with paused jobs last."""
         last = dt.datetime.max.replace(tzinfo=dt.UTC)
         found = []
         keys = self._keys()
@@ -328,7 +339,11 @@ class ReplidictJobStore(BaseJobStore):
                 stored = self._d.get(key)
                 if stored is not None:
                     found.append((stored["next_run_time"] or last, key, stored))
-        for at, key, stored in sorted(found, key=lambda each: each[0]):
+        return sorted(found, key=lambda each: each[0])
+
+    def _jobs(self, found: list[_Listed], until: dt.datetime | None = None) -> Iterator[Job]:
+        """Yield those of these jobs that can be restored. With `until`, yield only the jobs that are due by then."""
+        for at, key, stored in found:
             if until is not None and at > until:
                 return
             with self._leaving(key):
@@ -388,7 +403,7 @@ class ReplidictJobStore(BaseJobStore):
         def write(t: Transaction[str, Any]) -> None:
             if key not in t:
                 raise JobLookupError(job.id)
-            t[key] = stored | {"next_run_time": t[key]["next_run_time"]} if same_time else stored
+            t[key] = stored | {part: value for part, value in t[key].items() if same_time and part in _TIMES}
 
         with _refusing(job, self._pickle):
             stored = self._stored(job)
@@ -420,6 +435,28 @@ class ReplidictJobStore(BaseJobStore):
                 error,
             )
 
+    def _correct_times(self, found: list[_Listed]) -> bool:
+        """Replace the next run times that come from a wrong clock (rule 8). Returns whether there were any."""
+        now = time.time()
+        wrong = [
+            (key, stored)
+            for _, key, stored in found
+            if stored["next_run_time"]
+            and wall_times.is_impossible(stored.get("stored_at", now), now, wall_times.SCHEDULE_TOLERANCE)
+        ]
+        for key, stored in wrong:
+            job = None
+            with self._leaving(key):
+                job = self._restored(key, stored)
+            if job is not None:
+                then = _corrected(job.trigger, stored["next_run_time"], stored["stored_at"], now)
+                self._advance(job.id, stored["next_run_time"], then)
+                self._logger.warning(
+                    'Job "%s" was scheduled for %s by a clock that differs from this one. Its next run is at %s',
+                    job.id, stored["next_run_time"], then,
+                )  # fmt: skip
+        return bool(wrong)
+
     def _advance(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
         """Change a job's next run time from `due` to `then`, or remove the job if `then` is None (rule 2)."""
         key = self._key(job_id)
@@ -431,17 +468,38 @@ class ReplidictJobStore(BaseJobStore):
             if then is None:
                 del t[key]
             else:
-                t[key] = stored | {"next_run_time": _plain(then)}
+                t[key] = stored | _times(then)
 
         with suppress(DecodingError):  # another process has changed the job since this one restored it
             self._d.transact(advance)
 
     def _stored(self, job: Job) -> Stored:
         state = job.__getstate__()
-        at = _plain(state.pop("next_run_time"))
+        times = _times(state.pop("next_run_time"))
         if self._pickle:
-            return {"next_run_time": at, "pickle": pickles.dumps(state, pickles.HIGHEST_PROTOCOL)}
-        return {"next_run_time": at, "job": state | {"trigger": _plain_trigger(job.trigger)}}
+            return times | {"pickle": pickles.dumps(state, pickles.HIGHEST_PROTOCOL)}
+        return times | {"job": state | {"trigger": _plain_trigger(job.trigger)}}
+
+
+def _times(next_run_time: dt.datetime | None) -> Stored:
+    return {"next_run_time": _plain(next_run_time), "stored_at": time.time()}
+
+
+def _corrected(trigger: BaseTrigger, planned: dt.datetime, stored_at: float, now: float) -> dt.datetime:
+    """Return the next run time of a job that was stored under a wrong clock. A time that the program has chosen stays:
+    no run is put off, unless it is from 1970, and no job that was put off is brought forward."""
+    present = dt.datetime.fromtimestamp(now, dt.UTC)
+    if wall_times.is_unset(planned.timestamp(), now):
+        return trigger.get_next_fire_time(None, present) or planned
+    first = trigger.get_next_fire_time(None, dt.datetime.fromtimestamp(stored_at, dt.UTC))
+    second = first and trigger.get_next_fire_time(first, first)
+    if second is not None and planned > second:
+        return planned
+    # By default, an interval trigger starts one interval after it was made, so its start may be wrong as well.
+    restarts = (
+        isinstance(trigger, IntervalTrigger) and now < (trigger.start_date - trigger.interval).timestamp() <= stored_at
+    )
+    return min(planned, trigger.get_next_fire_time(present if restarts else None, present) or planned)
 
 
 # -- jobs as plain values ----------------------------------------------------------------------------------------------

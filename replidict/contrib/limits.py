@@ -7,6 +7,8 @@ Rules:
 2. A refused request writes nothing, except in a fixed window, which also counts refused requests.
 3. Reads, such as `test` and the figures in response headers, include every request that has been counted on any
    machine. `linearizable=False` turns this off.
+4. If the hits in a moving window come from a clock that is far ahead of this machine's, the window goes on by that
+   clock. Its key's ttl tells how much time has passed since the last hit, so neither clock has to be right.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
+from replidict.api.for_adapters import wall_times
 from replidict.contrib.calls import guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, ttl_of
 from replidict.contrib.keys import fitted
@@ -59,10 +62,19 @@ def _end(seen: EntriesRead, key: str) -> float:
     return time.time() + (seen.seconds_left(key) or 0.0)
 
 
-def _moving_window(stored: list[tuple[float, int]], expiry: int) -> tuple[float, int]:
+def _window_time(hits: list[tuple[float, int]], ttl: float | None, expiry: int, now: float) -> float:
+    """Return the present time by the clock of a moving window, whose key has `ttl` seconds left (rule 4)."""
+    if not hits or hits[-1][0] <= now + wall_times.TOLERANCE:
+        return now
+    return hits[-1][0] + max(expiry - (ttl or 0.0), 0.0)
+
+
+def _moving_window(seen: EntriesRead, key: str, expiry: int) -> tuple[float, int]:
     now = time.time()
-    hits = _recent(stored, expiry, now)
-    return hits[0][0] if hits else now, sum(number for _, number in hits)
+    stored = seen.get(key, [])
+    by_window = _window_time(stored, seen.ttl(key), expiry, now)
+    hits = _recent(stored, expiry, by_window)
+    return hits[0][0] - (by_window - now) if hits else now, sum(number for _, number in hits)
 
 
 def _sliding_window(seen: EntriesRead, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
@@ -191,9 +203,10 @@ class ReplidictStorage(
 
     def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
-        now = time.time()
+        found = t.versioned(self._moving(key))
+        now = time.time() if found is None else _window_time(found.value, found.ttl, expiry, time.time())
         step = expiry / STEPS
-        hits = _recent(t.get(self._moving(key), []), expiry, now)
+        hits = [] if found is None else _recent(found.value, expiry, now)
         if sum(number for _, number in hits) + amount > limit:
             return False
         last, number = hits[-1] if hits else (0.0, 0)
@@ -208,7 +221,7 @@ class ReplidictStorage(
     @override
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         moving = self._moving(key)
-        return _moving_window(self._read(moving).get(moving, []), expiry)
+        return _moving_window(self._read(moving), moving, expiry)
 
     # -- sliding windows ----------------------------------------------------------------------------------------------
 
@@ -328,7 +341,7 @@ class AsyncReplidictStorage(
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         await self._open()
         moving = self._sync._moving(key)
-        return _moving_window((await self._read(moving)).get(moving, []), expiry)
+        return _moving_window(await self._read(moving), moving, expiry)
 
     @override
     @guarded

@@ -12,6 +12,7 @@ Rules:
    period that was skipped to get there. A process whose clock is in that period applies rule 1 to the period's start.
 5. If the record is removed or reverted, a running process writes back the one that it saw last, unless that one
    came from a wrong clock. So removing the record repairs the schedule.
+6. A clock that has not been set can't say when a definition was first opened. Any clock that has been set overrules it.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from replidict.runtime.wall_times import SCHEDULE_TOLERANCE, is_impossible, is_unset
 from replidict.schedules.due_times import EPOCH, DueTimes
 from replidict.schedules.records import ScheduleRecord
 
-SKEW = timedelta(hours=1)
+SKEW = timedelta(seconds=SCHEDULE_TOLERANCE)
 """If two clocks differ by more than this, one of them is taken to be wrong (rule 4)."""
 
 ABANDONED = timedelta(minutes=1)
@@ -56,7 +58,10 @@ class Planner:
         if self._seen is None or (stored.last or EPOCH) >= (self._seen.last or EPOCH):
             self._seen = stored
         if stored.when == self._times.text:
-            self._since = min(self._since, stored.since)
+            if _is_unset(self._since, stored.since):
+                self._since = stored.since
+            elif not _is_unset(stored.since, self._since):
+                self._since = min(self._since, stored.since)
             self._is_announced = True
 
     def plan(self, stored: ScheduleRecord | None, now: datetime, *, may_put: bool = True) -> Plan:
@@ -65,7 +70,7 @@ class Planner:
         self._notice_reset(stored, now)
         if stored is not None:
             self.note(stored)
-        if self._since > now + SKEW:
+        if _is_wrong(self._since, now):
             self._since = now
         record = self._seen
         last, skipped = (None, None) if record is None else (record.last, record.skipped)
@@ -95,8 +100,17 @@ class Planner:
     def _describes(self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None) -> bool:
         """Whether this process should write its definition and its next time into the record (rule 3)."""
         if record.when == self._times.text:
-            return due is not None or record.next <= done or record.since > now + SKEW
+            return due is not None or record.next <= done or _is_wrong(record.since, now)
         return not self._is_announced or record.next < now - ABANDONED
+
+
+def _is_unset(stored: datetime, now: datetime) -> bool:
+    return is_unset(stored.timestamp(), now.timestamp())
+
+
+def _is_wrong(since: datetime, now: datetime) -> bool:
+    """Whether the moment at which a definition was first opened must be replaced (rule 6)."""
+    return is_impossible(since.timestamp(), now.timestamp(), SCHEDULE_TOLERANCE)
 
 
 def is_ahead(record: ScheduleRecord, now: datetime) -> bool:

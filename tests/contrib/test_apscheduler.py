@@ -9,6 +9,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -103,6 +104,37 @@ def test_the_tests_of_apscheduler(tmp_path: Path) -> None:
     need_pickle = {f"test_add_callable_instance_method_job[plain-{zone}]" for zone in ("pytz", "zoneinfo")}
     assert set(bad) == need_pickle and all("pickle=True" in text for text in bad.values()), bad
     assert len(cases) >= 96
+
+
+HOUR = dt.timedelta(hours=1)
+AHEAD = NOW + 48 * HOUR
+UNSET = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+HOURLY = CronTrigger(minute=30, second=8, timezone="UTC")
+SECOND = dt.timedelta(seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("clock", "trigger", "planned", "expected"),
+    [
+        (AHEAD, HOURLY, AHEAD + SECOND, NOW + SECOND),
+        (AHEAD, IntervalTrigger(hours=1, start_date=AHEAD + HOUR), AHEAD + HOUR, NOW + HOUR),
+        (AHEAD, IntervalTrigger(hours=1, start_date=NOW - HOUR / 2), AHEAD + HOUR / 2, NOW + HOUR / 2),
+        (AHEAD, IntervalTrigger(hours=1, start_date=AHEAD + 9 * HOUR), AHEAD + 9 * HOUR, AHEAD + 9 * HOUR),
+        (AHEAD, HOURLY, AHEAD + 9 * HOUR, AHEAD + 9 * HOUR),
+        (AHEAD, DateTrigger(AHEAD + HOUR), AHEAD + HOUR, AHEAD + HOUR),
+        (AHEAD, HOURLY, None, None),
+        (NOW + HOUR / 2, HOURLY, NOW + HOUR + SECOND, NOW + HOUR + SECOND),
+        (UNSET, HOURLY, UNSET + HOUR, NOW + SECOND),
+        (UNSET, HOURLY, AHEAD, AHEAD),
+    ],
+)
+def test_a_run_time_from_a_wrong_clock_is_corrected(replidict_dict, monkeypatch, clock, trigger, planned, expected):
+    """A time that the program has chosen stays, and so does one from a clock that is only minutes ahead."""
+    store = ReplidictJobStore(replidict_dict)
+    monkeypatch.setattr("replidict.contrib.apscheduler.time", SimpleNamespace(time=clock.timestamp))
+    store.add_job(job("it", trigger=trigger, next_run_time=planned))
+    monkeypatch.setattr("replidict.contrib.apscheduler.time", SimpleNamespace(time=NOW.timestamp))
+    assert store.get_due_jobs(NOW) == [] and store.get_next_run_time() == expected
 
 
 TRIGGERS: list[BaseTrigger] = [

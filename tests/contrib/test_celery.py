@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -95,6 +96,41 @@ def test_missed_runs_are_sent_once(beats):
     beat.close()
     beats.after(24 * 3600)
     assert beats.after(0, beats.start(schedules, beat_cron_starting_deadline=60)) == ["interval"]
+
+
+DAY = 86_400
+TO_1970 = -datetime(2027, 3, 26, 12, 0, tzinfo=UTC).timestamp()
+
+
+@pytest.mark.parametrize("every", [60, crontab()], ids=["interval", "crontab"])
+def test_a_clock_that_was_ahead_does_not_silence_an_entry(beats, caplog, every):
+    """It continues from the moment of the correction."""
+    beat = beats.start({"job": every})
+    assert beats.after(DAY, beat) == ["job"] and beats.after(-DAY, beat) == []
+    assert beats.after(60, beat) == ["job"] and caplog.text.count("a clock is or was wrong") == 1
+
+
+def test_a_running_beat_notices_that_the_clock_was_set_back(beats, monkeypatch):
+    """It doesn't wait for the time at which it had planned to check the entry."""
+    monkeypatch.setattr(adapter, "time", SimpleNamespace(time=lambda: beats.now.timestamp(), monotonic=time.monotonic))
+    beat = Scheduler(beats.app({"job": 60}))
+    assert [beats.after(seconds, beat) for seconds in (0, DAY, -DAY, 60)] == [[], ["job"], [], ["job"]]
+
+
+@pytest.mark.parametrize(("wrong_by", "is_new"), [(-2 * DAY, False), (TO_1970, False), (TO_1970, True)])
+def test_a_clock_that_was_behind_causes_no_extra_run(beats, wrong_by, is_new):
+    """The correction doesn't look like an outage."""
+    if not is_new:
+        beats.start({"job": DAY}).close()
+    beats.after(wrong_by)
+    beat = beats.start({"job": DAY})
+    assert [beats.after(seconds, beat) for seconds in (0, -wrong_by, DAY)] == [[], [], ["job"]]
+
+
+def test_a_clock_that_is_minutes_behind_repeats_no_crontab(beats):
+    """The successor comes to the same time of day again."""
+    beat = beats.start({"job": crontab(minute=30)})
+    assert [beats.after(seconds, beat) for seconds in (1800, -300, 300)] == [["job"], [], []]
 
 
 def pause_at(monkeypatch, d, method, meanwhile):

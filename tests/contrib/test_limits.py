@@ -7,6 +7,7 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import limits.aio.strategies
@@ -39,6 +40,19 @@ def test_the_tests_of_limits(tmp_path: Path) -> None:
     """The library's tests pass, with the ordinary storage and with the one for coroutines."""
     cases = results_of("limits", tmp_path, "--numprocesses=2")
     assert len(cases) >= 61 and [case for case in cases if case[1]] == []
+
+
+@pytest.mark.parametrize(("first", "second"), [(86_400, 0), (0, -86_400), (0, -1.7e9)])
+def test_a_moving_window_outlasts_no_wrong_clock(replidict_dict: Dict, monkeypatch, first, second) -> None:
+    """The limit holds, and ends after one window, although the second clock is far behind the first."""
+    storage = ReplidictStorage(d=replidict_dict)
+    let_in = []
+    for off in (first, second, second):
+        monkeypatch.setattr("replidict.contrib.limits.time", SimpleNamespace(time=lambda off=off: time.time() + off))
+        let_in.append(storage.acquire_entry("alice", 2, 600))
+    began, hits = storage.get_moving_window("alice", 2, 600)
+    assert (let_in, hits) == ([True, True, False], 2) and began == pytest.approx(time.time() + second, abs=60)
+    assert replidict_dict.ttl("limits/moving/alice") <= 601
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

@@ -151,6 +151,20 @@ def test_removing_the_record_undoes_a_jump_and_repeats_no_time(jumps):
     assert world.hours() == [1, 2, *(hours + 2 for hours in jumps), 3, 4]
 
 
+@pytest.mark.parametrize(("was_open", "hours"), [(False, [27]), (True, [3, 27])])
+def test_a_start_in_1970_neither_adds_a_job_nor_loses_one(was_open, hours):
+    """A time that was missed counts only if the schedule existed then."""
+    world = World()
+    if was_open:
+        world.open("0 3 * * *").close()
+    world.run(5 * HOUR)
+    process = world.open("0 3 * * *", error=datetime(1970, 1, 1, tzinfo=UTC) - world.now)
+    world.run(HOUR)
+    process.error = timedelta()
+    world.run(DAY)
+    assert world.hours() == hours
+
+
 def test_a_changed_definition_begins_with_its_next_time():
     """So does the old one after a rollback."""
     world = World()

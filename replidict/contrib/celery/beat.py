@@ -15,6 +15,8 @@ Rules:
 4. A beat sends a run only if the record still shows its claim. So it finds out whether a claim with an unknown outcome
    was applied, and after a pause it drops a run that a later one has superseded.
 5. SIGTERM and SIGINT are delayed between a claim and the end of sending, so that a normal shutdown loses no run.
+6. A last run that can't be right is replaced with the present time. The record keeps one from the future until the next
+   run, and it counts again once it has come, because it may be this beat's clock that is behind.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from types import FrameType
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from celery import Celery, beat
 from celery.beat import ScheduleEntry
@@ -39,7 +41,7 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.api.for_adapters import signal_self
+from replidict.api.for_adapters import signal_self, wall_times
 from replidict.contrib.celery.site import PREFIX, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
@@ -73,6 +75,7 @@ class _Record(TypedDict):
     total_run_count: int
     schedule: str
     by: str
+    replaced: NotRequired[str]  # rule 6
 
 
 class Scheduler(beat.Scheduler):
@@ -106,6 +109,7 @@ class Scheduler(beat.Scheduler):
         self._rest_until = -math.inf
         self._log_at = -math.inf
         self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
+        self._checked_at = -math.inf  # by the wall clock
         self._claim: tuple[ScheduleEntry, _Record] | None = None  # a run that may be claimed, and has not been sent
         self._send_failed = False
         self._was_connected = False
@@ -225,6 +229,8 @@ class Scheduler(beat.Scheduler):
         an entry that is always due can't starve the others."""
         due = []
         checks = {}
+        if time.time() < self._checked_at:  # the clock was set back
+            self._checks.clear()
         for name, entry in list(self.schedule.items()):
             checked, at = self._checks.get(name, (None, 0.0))
             if checked is not entry or at <= time.time():
@@ -240,6 +246,7 @@ class Scheduler(beat.Scheduler):
                         at += seconds
             checks[name] = entry, at
         self._checks = checks
+        self._checked_at = time.time()
         return sorted(due, key=lambda each: each[1])
 
     def _is_due(self, entry: ScheduleEntry) -> tuple[bool, float]:
@@ -261,13 +268,27 @@ class Scheduler(beat.Scheduler):
             now = entry.default_now()
             entry.total_run_count = record["total_run_count"]
             if record["schedule"] == self._calendar(entry):
-                last = datetime.fromisoformat(record["last_run_at"])
+                last = _last_run(record, now)
+                tolerance = wall_times.SCHEDULE_TOLERANCE if record["schedule"] else wall_times.TOLERANCE
+                if wall_times.is_impossible(last.timestamp(), now.timestamp(), tolerance):
+                    return d.set_if(key, self._corrected(entry, record, now), revision=revision)
                 # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
                 entry.last_run_at = last.astimezone(now.tzinfo) if last.tzinfo and now.tzinfo else last
                 return revision
             # Counted from the last run, the new schedule might be overdue, and would run at a time that neither names.
             entry.last_run_at = now
         return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
+
+    def _corrected(self, entry: ScheduleEntry, record: _Record, now: datetime) -> _Record:
+        """Let an entry count from now, and return its new record (rule 6)."""
+        logger.warning(
+            "the last run of %r is recorded at %s, but this machine's time is %s, so a clock is or was wrong. Its "
+            "schedule continues from now", entry.name, record["last_run_at"], now,
+        )  # fmt: skip
+        entry.last_run_at = now
+        corrected = self._record(entry, now, entry.total_run_count)
+        corrected["replaced"] = record.get("replaced", record["last_run_at"])
+        return corrected
 
     def _record(self, entry: ScheduleEntry, at: datetime, count: int) -> _Record:
         return _Record(last_run_at=at.isoformat(), total_run_count=count, schedule=self._calendar(entry), by=self._name)
@@ -328,6 +349,13 @@ class Scheduler(beat.Scheduler):
         except Exception:  # `apply_entry` logs it
             self._send_failed = True  # check the broker again before another run is claimed
             raise
+
+
+def _last_run(record: _Record, now: datetime) -> datetime:
+    """Return the time of an entry's last run. That may be one that was replaced, and has come since (rule 6)."""
+    last = datetime.fromisoformat(record["last_run_at"])
+    replaced = datetime.fromisoformat(record.get("replaced", record["last_run_at"]))
+    return replaced if last.timestamp() < replaced.timestamp() <= now.timestamp() else last
 
 
 def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:

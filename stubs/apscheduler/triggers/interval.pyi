@@ -1,3 +1,7 @@
+from datetime import datetime, timedelta
+
 from apscheduler.triggers.base import BaseTrigger
 
-class IntervalTrigger(BaseTrigger): ...
+class IntervalTrigger(BaseTrigger):
+    start_date: datetime
+    interval: timedelta

@@ -1,7 +1,9 @@
 """The result backend `rpc://`, which sends results through the broker."""
 
 import threading
+import time
 import uuid
+from types import SimpleNamespace
 
 import pytest
 from celery.app.task import Context
@@ -54,6 +56,22 @@ def test_abandoned_queues_expire(node, app):
         node[f"celery/reply-queues/{app.thread_oid}"] -= 2 * 86_400 + 60
         Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
     assert list(node.queues()) == ["celery/queues/celery/"]
+
+
+@pytest.mark.parametrize("wrong_by", [30 * 86_400, -1.7e9])
+def test_a_sender_with_a_wrong_clock_costs_no_results(app, monkeypatch, wrong_by):
+    """A clock that is ahead doesn't remove the queues of others, and a queue from 1970 is not removed by them."""
+
+    def by_clock(off):
+        monkeypatch.setattr(reply_queues, "time", SimpleNamespace(time=lambda: time.time() + off))
+
+    by_clock(min(wrong_by, 0))
+    result = finished(app, 1)
+    by_clock(max(wrong_by, 0))
+    with app.connection() as connection:
+        for _ in range(1 if wrong_by > 0 else 2):
+            Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
+    assert result.get(TIMEOUT) == 1
 
 
 @pytest.mark.parametrize("is_bound", [False, True])
