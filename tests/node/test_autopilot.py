@@ -6,13 +6,14 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from prometheus_client import CollectorRegistry
 
 from replidict import Options, RemovedError, ReplicatedDict
 from replidict.contrib.prometheus import Collector
-from tests.support.clusters import credentials, free_addresses, leader_of, wait_until, wire_of
+from tests.support.clusters import credentials, free_addresses, leader_of, node_of, wait_until, wire_of
 from tests.support.command import inspect, out
 
 pytestmark = pytest.mark.slow
@@ -48,6 +49,12 @@ class Machines:
 
     def close(self, address):
         self.nodes.pop(address).close()
+
+    def isolate(self, *addresses):
+        """Cut these nodes off, and no others. Both ends of a link must know, or they would keep connecting briefly."""
+        for address, d in self.nodes.items():
+            unreachable = self.addresses if address in addresses else addresses
+            node_of(d).call_and_wait(partial(wire_of(d).cut, unreachable))
 
     def a_follower(self):
         """Return the leader's dict, and the address of another voter."""
@@ -164,13 +171,11 @@ def test_a_zone_is_a_short_printable_str(tmp_path, zone):
 def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):
     d, _ = machines.a_follower()
     cut_off, removed = machines.add(2)
-    for address in (cut_off, removed):
-        wire_of(machines.nodes[address]).cut(machines.addresses)
+    machines.isolate(cut_off, removed)
     for address in (cut_off, removed):
         wait_for_actions(d, address, "forgotten")
     d.remove_peer(removed)
-    for address in (cut_off, removed):
-        wire_of(machines.nodes[address]).cut([])
+    machines.isolate()
 
     machines.nodes[cut_off]["back"] = 1
     wait_until(lambda: machines.nodes[removed].status().role == "removed", "it has stopped")
