@@ -187,7 +187,6 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cached_checksums")
 def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     """The bits are spread over the file, so that they hit merged rows, stale rows and records."""
     crashed, expected = in_mid_merge
