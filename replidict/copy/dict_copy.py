@@ -558,8 +558,13 @@ class DictCopy(ABC):
         and only then begin an election, so a reader needs the time for both."""
         if not self.is_new:
             return False
+        connected, peers = self._count_peers()
+        return connected > 0 and 2 * connected >= peers
+
+    def _count_peers(self) -> tuple[int, int]:
+        """Return to how many peers the node is connected, and how many it has."""
         status = self.status()
-        return bool(status.connected) and 2 * len(status.connected) >= len(status.peers)
+        return len(status.connected), len(status.peers)
 
     def fall_back(self) -> None:
         """Show the copy, with a warning, if readers wait only for a leader's confirmation."""

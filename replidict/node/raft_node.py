@@ -751,6 +751,11 @@ class RaftNode(DictCopy, EngineListener):
         return status
 
     @override
+    def _count_peers(self) -> tuple[int, int]:
+        peers = list(self.engine.peers.values())  # a whole status would take too long for every step
+        return sum(peer.connected for peer in peers), len(peers)
+
+    @override
     def round_trips(self) -> dict[str, float]:
         state = self.engine.state
         shown = state.shown()

@@ -71,7 +71,7 @@ class MemberSet:
             return ()
         return tuple(self.autopilot.changes)
 
-    @property
+    @cached_property
     def all(self) -> frozenset[str]:
         """All members, learners included."""
         return self.voters | self.learners
