@@ -36,6 +36,7 @@ def test_a_command_loads_only_what_it_needs():
     assert "replidict.client" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("use", ["from replidict import Options", "from replidict import *", "replidict.aio"])
 def test_the_command_s_process_has_all_public_names(use):
     """It loads them on first use, for instance for a custom codec."""
@@ -57,6 +58,7 @@ FIRST_USES = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("where", FIRST_USES)
 def test_coroutines_can_be_first_used_anywhere(tmp_path, where):
     """`d.aio` can load asyncio in a function that runs at exit, in a signal handler, and in a forked child."""

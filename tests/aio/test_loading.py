@@ -43,6 +43,7 @@ CALLS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("copy", [True, "k", False])
 @pytest.mark.parametrize("call", CALLS)
 @in_a_loop

@@ -303,6 +303,7 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
 """Objects that a program gets from a dict, each with a call that works only while the dict is open."""
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", IN_USE)
 def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> None:
     """A dict that the program doesn't close stays open while anything refers to it, even if that is only a watch, a
@@ -476,6 +477,7 @@ with {in_a_program(open_dict)} as d:
     assert (ended.returncode, ended.stdout) == (0, "[10, 10, 10]\n"), ended.stderr
 
 
+@pytest.mark.slow
 def test_gevent_patched_late(tmp_path: Path) -> None:
     """If gevent patches the standard library after replidict was imported, open dicts still work. Opening another one
     fails, and the error says to patch first."""

@@ -249,6 +249,7 @@ def connect(node, request):
         d.close()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.filterwarnings("ignore:the prefix .* doesn't end with a separator")  # any key also serves as a prefix
 def test_calls_that_name_something(node, connect):
     """A call works under a prefix that allows it. Otherwise it names the token and the key, and changes nothing."""

@@ -114,6 +114,7 @@ def segments(path):
     return sorted(path.glob("history/*/*.log"))
 
 
+@pytest.mark.slow
 def test_every_revision_across_an_upgrade_restarts_and_snapshots(tmp_path):
     """The history of a directory from 0.4.0 begins when it is first opened. Its backups continue, too."""
     with tarfile.open(OLD / "killed.tar.gz") as tar:

@@ -55,6 +55,7 @@ def test_cited_mutants_exist():
     assert [name for name in cited("internals/raft.md", "Mutant") if name not in MUTANTS] == []
 
 
+@pytest.mark.slow
 def test_the_runbook_quotes_real_messages():
     """Each message in the index of symptoms is part of a string in the package, and not only of a docstring."""
     strings = []

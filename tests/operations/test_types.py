@@ -227,6 +227,7 @@ def changed(value, **fields):
     return value
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("kind", "value", "text"),
     [

@@ -16,6 +16,7 @@ SEEDS = 1000
 """Within this many seeds, each mutant must be detected. Most take fewer than 50."""
 
 
+@pytest.mark.slow
 def test_lists_that_overlap_never_found_two_clusters():
     counts = sum((simulate(seed, engine=False) for seed in range(200)), Counter())
     assert all(counts[what] for what in ("wiped disks", "duplicated addresses", "seeds with several clusters"))

@@ -101,6 +101,7 @@ def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
     assert program.link.address != node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(3, 400_000), (4000, 10)])
 def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
     """The program's own line is slow, and the dict changes meanwhile."""

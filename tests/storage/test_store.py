@@ -340,6 +340,7 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
         assert one.store.applied.index > 50, "enough has gathered"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("log_retain", [0, 1000])
 def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
     """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""

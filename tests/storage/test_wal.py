@@ -65,6 +65,7 @@ def torn_ends(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes
         )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cached_checksums")
 def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path) -> None:
     """If a crash loses what was written after the last sync, or leaves the next transaction half written, in any order

@@ -102,6 +102,7 @@ def test_hkdf_is_rfc_5869() -> None:
 # -- the handshake ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("mode", MODES)
 @given(seed=st.integers(0, 2**32))
 @slow
