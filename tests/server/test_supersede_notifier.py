@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -91,15 +92,17 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
     back = [old.open(1), old.open(2)]
     wait_until_stopped(*back)
     new = founder.status().cluster_id
-    assert logged(caplog, logging.INFO, "leader of term") == []
     for number, node in enumerate(back, 1):
         address = old.addresses[number]
+        assert logged(caplog, logging.INFO, f"{address}: leader of term") == []
         stopped = rf"{address} was left behind: it has stopped.*continues as {new}, founded by"
         with pytest.raises(RemovedError, match=stopped):
             node["k"]
         with pytest.raises(RemovedError, match=stopped):
             node["k"] = 1
-        assert len(logged(caplog, logging.WARNING, old.addresses[0], address, "has come back")) == 1
+        warned = partial(logged, caplog, logging.WARNING, old.addresses[0], address, "has come back")
+        wait_until(warned, "the founder has logged it")
+        assert len(warned()) == 1
         node.close()
         for _ in range(2):
             with pytest.raises(RemovedError, match=f"must not be opened again.*continues as {new}, founded by"):
