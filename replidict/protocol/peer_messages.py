@@ -286,8 +286,8 @@ class RemoveMember(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class TransferTo(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Transfer leadership (thesis 3.10) to this voter or, if `address` is None, to the voter with the highest match
-    index."""
+    """Transfer leadership (thesis 3.10) to this voter or, if `address` is None, to the best connected voter: one
+    that is not closing, is up to date, has the highest priority, and has the longest log, in that order."""
 
     address: Name | None = None
 
@@ -343,6 +343,16 @@ class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node_id: Name
     process_id: Name = ""
     """Sorts by the time at which the node was opened."""
+
+
+class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Which cluster's data a node has, and how recent its list of members is."""
+
+    origin: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    """A hash of `DictCopy.origin`, which tells apart two clusters that were founded at the same addresses. Empty if the
+    node has no origin yet, or runs a release before 0.8.0."""
+    members_index: Number = 0
+    """The index of the last configuration that the node knows to be committed."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):

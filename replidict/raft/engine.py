@@ -16,6 +16,7 @@ Rules:
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections.abc import Callable
 from math import inf
@@ -386,6 +387,26 @@ class Engine:
     def last_index(self) -> int:
         """Return the index of the last entry in this node's log."""
         return self.log.last_index
+
+    def lineage(self) -> msg.Lineage:
+        """Return which cluster's data this node has, and how recent its list of members is."""
+        origin = self.machine.system_rows.encoded.get("identity", b"")
+        if origin:  # a `Hello` is not encrypted, and the origin is a key (see `proofs.token_refusal_mac`)
+            origin = hashlib.sha256(origin).digest()
+        return msg.Lineage(origin, self.state.committed_members.index)
+
+    def has_missed_changes(self, theirs: msg.Lineage) -> bool:
+        """Whether a node with this lineage has a later list of this cluster's members. If it is at the address of
+        another member, it may have replaced that one while this node was away.
+
+        It may also be a wiped founder that has begun a second cluster, whose list this node must not adopt. So it must
+        have the same origin, unless this node has joined and has not received anything yet.
+        """
+        own = self.lineage()
+        if not theirs.origin or theirs.members_index <= own.members_index:
+            return False
+        has_only_joined = own.members_index > 0 and self.state.last_applied == 0
+        return theirs.origin == own.origin or has_only_joined
 
     def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""

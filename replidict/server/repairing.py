@@ -15,6 +15,7 @@ from replidict.client import Client
 from replidict.errors import ReplidictError, StorageError, printable
 from replidict.protocol.client_messages import RepairQuestion, RepairRequest, RepairVerdict
 from replidict.protocol.copy_messages import NodeSettings
+from replidict.protocol.peer_messages import Lineage
 from replidict.protocol.transport import Node
 from replidict.repair.steps import Repair, RepairRefusedError
 from replidict.runtime.cancellation import give_up_if_cancelled
@@ -205,6 +206,9 @@ class _CallbackListener(ProgramListener):
 
     def last_index(self) -> int:
         return 0
+
+    def lineage(self) -> Lineage:
+        return Lineage()
 
     def name_of(self, node_id: str, address: str) -> None:
         """No caller is a member."""

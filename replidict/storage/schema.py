@@ -206,8 +206,8 @@ def is_founder_alone(address: str, index: int, members: Iterable[str], recovered
 def another_node(address: str, known: str, node_id: str) -> str:
     """Return the error message for a node at an address where a different node was seen before."""
     return (
-        f"the node at {address} was {known} and is now {node_id}: it lost its disk or another took its place; "
-        "remove it from the cluster and let it join anew"
+        f"the node at {address} was {known} and is now {node_id}: it lost its disk. Remove it from the cluster and "
+        "let it join anew. If it has, the refusing node missed that: start all members, or let that node join anew"
     )
 
 

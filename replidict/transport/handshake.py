@@ -6,7 +6,7 @@ import hmac
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Literal, NoReturn
 
@@ -15,7 +15,7 @@ import msgspec
 from replidict.errors import AccessDenied, ReplidictError, SecurityError, printable, received_class
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
-from replidict.protocol.peer_messages import NUMBER_MAX, Message, Number, Process, decode, encode
+from replidict.protocol.peer_messages import NUMBER_MAX, Lineage, Message, Number, Process, decode, encode
 from replidict.security import TYPED_LEVEL, Security, split_address
 from replidict.token_keys import is_holders_proof, nodes_proof
 from replidict.transport.certificate import Certificate
@@ -78,6 +78,7 @@ class Hello(Preamble, frozen=True, tag=1):
     """The largest frame that a node takes from the holder of a token."""
     highest_level: Number = 0
     """The highest feature level that the sender supports. Releases before 0.7.0 send it only as `level`."""
+    lineage: Lineage = Lineage()
 
     @property
     def process(self) -> Process:
@@ -144,9 +145,8 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # 6. A client (see `client_messages`) connects without an address or a node id. It authenticates like a node, but its
 #    certificate may be for any name, it need not know the cluster id, and it can only send requests. An authenticated
 #    client can read, write and administer the dict, unless it has used a token. Only a client can use one, in any mode.
-# 7. If an authenticated node connects but is not a current member, this side sends it the list of members (`farewell`).
-#    This side then reads one message from that node, which may show that this side's own list of members is outdated.
-#    Any further messages are ignored.
+# 7. If an authenticated node is not a current member, this side sends it the list of members (`farewell`). This side
+#    then waits for that node's list, which may show that its own is outdated. All other messages are ignored.
 # 8. A client that keeps a copy of the dict is a *connected process*. It exchanges `copy_messages` instead of requests
 #    and answers. The session yields them undecoded, and they may be as large as those between nodes.
 #
@@ -214,6 +214,7 @@ class NodeIdentity:
     """The ids of the clusters from which this node has recovered its own."""
     last_index: int = 0
     """The index of the last entry in the node's log."""
+    lineage: Lineage = field(default_factory=Lineage)
 
 
 def new_process_id() -> str:
@@ -335,6 +336,7 @@ class WireSession:
             token_id="" if security.token is None else security.token.id,
             max_frame_bytes=max_frame_bytes,
             highest_level=THIS.level,
+            lineage=me.lineage,
         )
         self._hello: bytes = encode(hello)
         self._peers_hello = b""

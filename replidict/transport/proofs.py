@@ -12,7 +12,7 @@ proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused
 way.
 
 The `Hello` frames are not encrypted. They show the ids of the cluster and the node, the node's address and release, the
-length of its log, and the public id of a token.
+length of its log, its `Lineage`, and the public id of a token.
 """
 
 from __future__ import annotations

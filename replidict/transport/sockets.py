@@ -507,8 +507,8 @@ class Traffic:
         if not data:
             self.fail(connection, "ended", "the other side closed it")
             return
-        # Data on a connection that is about to be closed is ignored, except for the first message of an authenticated
-        # node that is not a member.
+        # Data on a connection that is about to be closed is ignored, unless an authenticated node that is not a member
+        # has yet to send its list of members.
         if connection.parting and connection.session.farewell is None:
             return
         connection.heard_at = self._clock()

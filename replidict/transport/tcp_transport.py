@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Request
-from replidict.protocol.peer_messages import MembersAre, Message, Process, encode
+from replidict.protocol.peer_messages import Lineage, MembersAre, Message, Process, encode
 from replidict.protocol.transport import Node, Transport
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.poller import Poller
@@ -72,6 +72,12 @@ class MemberInterface(Protocol):
 
     def last_index(self) -> int:
         """Return the index of the last entry in this node's log."""
+
+    def lineage(self) -> Lineage:
+        """Return which cluster's data this node has, and how recent its list of members is."""
+
+    def has_missed_changes(self, theirs: Lineage) -> bool:
+        """Whether a node with this lineage has a later list of this cluster's members."""
 
     def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""
@@ -133,9 +139,16 @@ class Introduction(Protocol):
     def last_index(self) -> int:
         """The index of the last entry in its log."""
 
+    @property
+    def lineage(self) -> Lineage:
+        """Which cluster's data it has, and how recent its list of members is."""
+
 
 def refusal(engine: MemberInterface, name: str, hello: Introduction) -> tuple[str, str] | None:
-    """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member."""
+    """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member.
+
+    With the code "member", the two nodes exchange their lists of members before they part.
+    """
     # These come first, because the engine records the release and the node id that it is asked about.
     if (refused := engine.process_refusal(name, hello.process)) is not None:
         return refused
@@ -143,9 +156,12 @@ def refusal(engine: MemberInterface, name: str, hello: Introduction) -> tuple[st
         return "duplicate", f"this node lacks writes that it has acknowledged: {outdated}"
     if (too_old := engine.release_refusal(name, hello.release)) is not None:
         return "version", too_old
-    if (problem := engine.identity_refusal(name, hello.process.node_id)) is not None:
-        return "identity", problem
-    return None
+    problem = engine.identity_refusal(name, hello.process.node_id)
+    if problem is None:
+        return None
+    if engine.has_missed_changes(hello.lineage):
+        return "member", f"a new node is at {hello.address}, so this node first asks it how the members have changed"
+    return "identity", problem
 
 
 def is_another(engine: MemberInterface, called: str, hello: Introduction) -> bool:
@@ -369,8 +385,8 @@ class TcpTransport(Transport):
         if event is OPENED:
             self._open(connection)
         elif connection.session.farewell is not None:
-            connection.session.farewell = None  # only the first message is read
-            if isinstance(event, MembersAre):
+            if isinstance(event, MembersAre):  # a leader sends `ConfirmLeader` before it
+                connection.session.farewell = None  # nothing more is read
                 self._engine.on_non_member(event)
         else:
             assert connection.client is not None and isinstance(event, Request)
@@ -574,7 +590,7 @@ class TcpTransport(Transport):
         """Begin the handshake on a socket. `peer` is the member that this side has called, if any."""
         called = None if peer is None else peer.address
         session = WireSession(
-            replace(self._me, last_index=self._engine.last_index()),
+            replace(self._me, last_index=self._engine.last_index(), lineage=self._engine.lineage()),
             self._security,
             called=called,
             max_frame_bytes=self._max_frame_bytes,

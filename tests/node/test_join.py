@@ -298,7 +298,7 @@ def test_two_founders_without_disks_found_nothing(tmp_path: Path, stack: ExitSta
 
 def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -> None:
     """A founder that lost its disk, joined again and is now the only member is not stopped by a removed member that
-    returns and knows only the founder's previous identity."""
+    returns and knows only the founder's previous identity. That member learns of its removal."""
     founder, other, away = sorted(free_addresses(3))
     first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
     nodes = [first, *(stack.enter_context(joining(tmp_path, each, first)) for each in (other, away))]
@@ -311,13 +311,9 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     settled([nodes[1], anew])
     anew.remove_peer(other, timeout=30)
     wait_until(lambda: voters(anew) == [founder], "it is alone")
-    denied: list[str] = []
-    engine = copy_of(anew).engine
-    on_conflict = engine.on_identity_conflict
-    engine.on_identity_conflict = denied.append  # type: ignore[method-assign, assignment]
-    with joining(tmp_path, away, anew):
-        wait_until(lambda: away in denied, "the conflict is reported")
-    on_conflict(away)
+    with pytest.raises(RemovedError), joining(tmp_path, away, anew) as returned:
+        returned.barrier(timeout=30)
+    copy_of(anew).engine.on_identity_conflict(away)  # what a release before 0.8.0 reports instead
     anew.set("key", "goes on", timeout=30)
 
 

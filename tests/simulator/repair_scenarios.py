@@ -7,7 +7,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from replidict.protocol.peer_messages import RemoveMember
+from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.repair.files import MEMBER, MemberFacts, read_record, write_record
 from replidict.repair.steps import Repair
 from replidict.storage.directory import DIVERGED, FILE_NAME
@@ -17,7 +17,7 @@ from tests.simulator.autopilot_scenarios import expect, join, links, members, wa
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
-from tests.simulator.member_scenarios import change
+from tests.simulator.member_scenarios import change, made
 from tests.simulator.scenarios import a_leader, put, until
 
 
@@ -34,6 +34,18 @@ def _is_refused(cluster: Cluster, damaged: DamagedMachine) -> None:
     before = members(cluster)
     cluster.loop.run_until(cluster.loop.now + 3, lambda: not damaged.is_untouched)
     expect(cluster, damaged.is_untouched and members(cluster) == before, "neither files nor members have changed")
+
+
+def _drop_invariants(cluster: Cluster) -> None:
+    """Check nothing, because the scenario makes a majority forget its log."""
+    cluster.observer = Observer()
+    for machine in cluster.machines.values():
+        _wipe(cluster, machine)
+
+
+def _wipe(cluster: Cluster, machine: Machine) -> None:
+    machine.disk.destroy()
+    machine.disk = Disk(machine.address, cluster.founding(cluster.founders))
 
 
 def an_interrupted_repair_continues(cluster: Cluster) -> None:
@@ -146,10 +158,7 @@ def a_reader_gets_no_vote(cluster: Cluster) -> None:
 
 def the_only_copy_of_a_write_is_kept(cluster: Cluster, by_snapshot: bool = True) -> None:
     """The leader is rolled back, and goes on with a member that has missed a write. The third one stops."""
-    cluster.observer = Observer()  # a rollback breaks the invariants
-    for machine in cluster.machines.values():
-        machine.disk.destroy()
-        machine.disk = Disk(machine.address, cluster.founding(cluster.founders))
+    _drop_invariants(cluster)
     first, (holder, behind) = start(cluster)
     behind.crash()
     older = Clone(first)
@@ -176,3 +185,71 @@ def the_only_copy_of_a_write_is_kept(cluster: Cluster, by_snapshot: bool = True)
 
 def a_conflicting_log_stops_a_member_for_good(cluster: Cluster) -> None:
     the_only_copy_of_a_write_is_kept(cluster, by_snapshot=False)
+
+
+def _repair_while_away(cluster: Cluster, away: Machine, damaged: list[Machine]) -> None:
+    """Stop a member, and repair others one by one. A write follows, which the stopped member lacks."""
+    away.crash()
+    for machine in damaged:
+        repaired(cluster, machine)
+    write(cluster, a_leader(cluster))
+
+
+def _catches_up(cluster: Cluster, machine: Machine) -> None:
+    committed = cluster.checker.logs.highest_commit
+    machine.start()
+    until(cluster, lambda: machine.node.engine.state.last_applied >= committed, "the member that was away catches up")
+
+
+def a_voter_returns_to_two_successors(cluster: Cluster) -> None:
+    """Of five voters, only those three are running, so the one that was away knows none of the others."""
+    first, (away, second, *damaged) = start(cluster)
+    _repair_while_away(cluster, away, damaged)
+    first.crash()
+    second.crash()
+    _catches_up(cluster, away)
+    write(cluster, away)
+
+
+def a_reader_returns_to_three_successors(cluster: Cluster, has_data: bool = True) -> None:
+    first, others = start(cluster)
+    reader = join(cluster, "reader:7000", voter=False, voter_count=None)
+    if has_data:
+        until(cluster, lambda: reader.node.machine.revision > 0, "the reader has the dict")
+        wait(cluster, 0.5)
+    _repair_while_away(cluster, reader, [*others, first])
+    _catches_up(cluster, reader)
+
+
+def an_empty_reader_returns_to_three_successors(cluster: Cluster) -> None:
+    a_reader_returns_to_three_successors(cluster, has_data=False)
+
+
+def a_reader_returns_to_another_only_voter(cluster: Cluster) -> None:
+    """Only the leader can tell it who the members are, and a leader's first message is not the list."""
+    cluster.start()
+    first = a_leader(cluster)
+    reader = join(cluster, "reader:7000", voter=False, voter_count=None)
+    reader.crash()
+    successor = join(cluster, "successor:7000", voter_count=None)
+    until(cluster, lambda: successor.address in members(cluster).voters, "the successor votes")
+    made(cluster, RemoveMember(first.address))
+    _catches_up(cluster, reader)
+
+
+def wiped_founders_are_no_successors(cluster: Cluster) -> None:
+    """They have founded a second cluster and changed its members, while the third founder was away with the data."""
+    _drop_invariants(cluster)
+    away, others = start(cluster)
+    known = away.node.engine.state.members
+    away.close()
+    for machine in others:
+        machine.crash()
+        _wipe(cluster, machine)
+    for machine in others:
+        machine.start()
+    made(cluster, AddMember("reader:7000", voter=False))
+    away.start()
+    wait(cluster, 4)
+    is_unchanged = away.alive and away.node.engine.state.members == known
+    expect(cluster, is_unchanged and away.node.engine.state.leader is None, "it stays out of the second cluster")

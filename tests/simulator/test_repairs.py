@@ -12,8 +12,8 @@ from replidict.machine import commands as cmd
 from replidict.raft.elections import Elections
 from replidict.repair.files import NODE_FILES
 from replidict.version import LEVEL, OLDEST
+from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.damaged_machine import start
-from tests.simulator.repair_scenarios import repaired
 from tests.simulator.repairs import simulate
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, until
@@ -33,9 +33,24 @@ def test_a_repair_continues_after_a_crash_at_every_step():
     for step in count(1):
         with new_cluster(step, 3, Options()) as cluster:
             _, (other, _) = start(cluster)
-            if not repaired(cluster, other, crash_at=step).crashes:
+            if not scenarios.repaired(cluster, other, crash_at=step).crashes:
                 break
     assert step > len(NODE_FILES)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "voters"),
+    [
+        (scenarios.a_voter_returns_to_two_successors, 5),
+        (scenarios.a_reader_returns_to_three_successors, 3),
+        (scenarios.an_empty_reader_returns_to_three_successors, 3),
+        (scenarios.a_reader_returns_to_another_only_voter, 1),
+    ],
+)
+def test_a_member_that_was_away_finds_its_cluster(scenario, voters):
+    """All the members that it can reach were replaced in the meantime."""
+    with new_cluster(0, voters, Options()) as cluster:
+        scenario(cluster)
 
 
 def test_the_origin_of_a_cluster_never_changes(monkeypatch):

@@ -17,7 +17,7 @@ from pysyncobj.node import Node
 from pysyncobj.poller import Poller, PollPoller
 
 from replidict.options import Options
-from replidict.protocol.peer_messages import MembersAre, Message, TimeoutNow
+from replidict.protocol.peer_messages import Lineage, MembersAre, Message, TimeoutNow
 from replidict.security import Mode, Security
 from replidict.testing.cluster import free_addresses
 from replidict.transport import sockets
@@ -125,6 +125,8 @@ class Host:
         self.name_of = lambda node_id, address: address
         self.address_of = str
         self.last_index = int
+        self.lineage = Lineage
+        self.has_missed_changes = lambda theirs: False
         self.on_partial_message = self.partial.append
         self.on_duplicate = lambda witness, why: self.duplicate_for.append(witness)
         self.on_non_member = self.members.append

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from pysyncobj.node import Node
 
-from replidict.protocol.peer_messages import MembersAre, Propose, encode
+from replidict.protocol.peer_messages import Lineage, MembersAre, Propose, encode
 from replidict.security import Mode
 from replidict.transport import admission
 from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated
@@ -176,16 +176,33 @@ def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.
 
 
 def test_a_non_member_may_only_list_the_members(net: Net) -> None:
-    """If a caller is not a member, its first message is read only if it lists the members: the called node may have
+    """If a caller is not a member, only its first list of members is read: the called node may have
     been away while all members that it knew were replaced. Nothing else from this caller is read."""
     low, high = addresses(2)
     called = net.host(low, [], farewell=lambda: FAREWELL)
     caller = net.host(high, [low])
-    caller.on_connected = lambda node: [caller.send(low, word) for word in (FAREWELL, Propose(1, b"no"), FAREWELL)]
+    caller.on_connected = lambda node: [caller.send(low, word) for word in (Propose(1, b"no"), FAREWELL, FAREWELL)]
     net.run(lambda: bool(called.members) and bool(caller.heard))
     net.pass_time(0.1)
     assert called.members == [FAREWELL]
     assert called.heard == [] and called.events == []
+
+
+@pytest.mark.parametrize("calls", [False, True])
+def test_a_successor_may_only_list_the_members(net: Net, calls: bool) -> None:
+    """A new node at a member's address is heard like a non-member if it knows of later members, whoever calls."""
+    low, high = addresses(2)
+    own, other = (high, low) if calls else (low, high)
+    later = Lineage(b"origin", 7)
+    outdated = net.host(own, [other], admit=lambda address, node_id: "another was here", farewell=lambda: FAREWELL)
+    outdated.has_missed_changes = later.__eq__
+    successor = net.host(other, [own])
+    successor.lineage = lambda: later
+    successor.on_connected = lambda node: successor.send(own, FAREWELL)
+    net.run(lambda: bool(outdated.members))
+    assert outdated.heard == [] and outdated.events == [] and successor.denied == []
+    outdated.identity_refusal = lambda address, node_id: None
+    net.run(lambda: other in outdated.up)
 
 
 @pytest.mark.parametrize("who", ["a stranger", "a client", "a node"])

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from typing_extensions import override
 
-from replidict.protocol.peer_messages import MembersAre, Message, Process, decode, encode
+from replidict.protocol.peer_messages import Lineage, MembersAre, Message, Process, decode, encode
 from replidict.protocol.transport import Node, Transport
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
@@ -29,7 +29,8 @@ from replidict.version import Release
 # 2. The node with the greater address dials. If it fails to do so for a long time, its peer dials instead (see
 #    `transport.dialing`). Each node checks the other's identity, the called node first. Either node closes the
 #    connection if the identity is wrong. If the caller is not a member, the called node sends it the list of members,
-#    accepts nothing but a list of members in return, and closes the connection.
+#    accepts nothing but a list of members in return, and closes the connection. Either node also takes the list of a
+#    member's successor that it has not heard of.
 # 3. A connection that is cut loses the most recent messages in each direction. Each end notices this only after a
 #    delay, and loses the messages that it sends until then. If a node reconnects before its peer has noticed the cut,
 #    the peer learns of the disconnection and the new connection at the same time.
@@ -69,6 +70,7 @@ class SimulatedHello(NamedTuple):
     may_hold_lease: bool
     address: str
     last_index: int = 0
+    lineage: Lineage = Lineage()
 
 
 class Channel:
@@ -454,7 +456,7 @@ class SimulatedTransport(Transport):
     @property
     def hello(self) -> SimulatedHello:
         """What the node says about itself now."""
-        return self._hello._replace(last_index=self.engine.last_index())
+        return self._hello._replace(last_index=self.engine.last_index(), lineage=self.engine.lineage())
 
     @override
     def addNode(self, node: Node) -> None:
@@ -532,7 +534,7 @@ class SimulatedTransport(Transport):
         elif kind == "refused":
             if live is None and self._closed.get(address) is connection:
                 self.engine.peer_refused(address)
-        elif self._admits(connection):
+        elif self._admits(event):
             if kind == "answer":
                 self._network.post(connection, connection.other(self.address), "open")
             self._open(connection, node)
@@ -548,20 +550,32 @@ class SimulatedTransport(Transport):
 
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
+        event: Event = ("call", connection, b"")
         connection.hellos[self.address] = self.hello
         if not self._store.member.identity.cluster_id:
             self._network.refuse(connection, connection.other(self.address), "early", "it is not a member yet")
         elif node is None:
-            self._parting.add(connection)
-            self._network.bid_farewell(connection, encode(self.engine.members_are()))
-        elif self._admits(connection):
+            self._ask_for_members(event)
+        elif self._admits(event):
             self._network.post(connection, connection.other(self.address), "answer")
 
     def _hello_of_peer(self, connection: SimulatedConnection) -> SimulatedHello:
         return connection.hellos[connection.other(self.address)]
 
-    def _admits(self, connection: SimulatedConnection) -> bool:
+    def _ask_for_members(self, event: Event) -> None:
+        """Go on with the handshake of a node that is not a member, only to get its list of members."""
+        kind, connection, data = event
+        self._parting.add(connection)
+        if kind == "call":
+            self._network.bid_farewell(connection, encode(self.engine.members_are()))
+        elif kind == "answer":
+            self._network.post(connection, connection.other(self.address), "open")
+        else:
+            self._parted(connection, "message" if kind == "farewell" else kind, data)
+
+    def _admits(self, event: Event) -> bool:
         """Whether the engine accepts the other end of a connection. If not, that end is refused."""
+        _, connection, _ = event
         endpoint = connection.other(self.address)
         hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
@@ -569,18 +583,23 @@ class SimulatedTransport(Transport):
             refused: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
         else:
             refused = refusal(self.engine, name, hello)
-        if refused is not None:
+        if refused is not None and refused[0] == "member":
+            self._ask_for_members(event)
+        elif refused is not None:
             self._network.refuse(connection, endpoint, *refused)
         elif (live := self._live.get(name)) is not None and endpoint not in live.ends:
             raise Violation("one process", f"{self.address} accepts {endpoint} while it is connected to {live.ends}")
         return refused is None
 
     def _parted(self, connection: SimulatedConnection, kind: Kind, data: bytes) -> None:
-        """Close the connection to a node that is not a member. If the node has sent a list of members, pass that to the
-        engine."""
+        """Close the connection to a node that is not a member, and pass its list of members to the engine. Other
+        messages are ignored."""
+        message = decode(data) if kind == "message" else None
+        if message is not None and not isinstance(message, MembersAre):
+            return
         self._parting.discard(connection)
         self._network.cut(connection)
-        if kind == "message" and isinstance(message := decode(data), MembersAre):
+        if message is not None:
             self.engine.on_non_member(message)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:

@@ -8,6 +8,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import RepairVerdict
 from replidict.protocol.peer_messages import RemoveMember
 from replidict.raft import divergence, install_snapshot
+from replidict.raft.engine import Engine
 from replidict.repair import steps
 from replidict.repair.leader import RepairCoordinator
 from tests.simulator import repair_scenarios as scenarios
@@ -154,3 +155,9 @@ def no_snapshot_over_other_data() -> Replacements:
 def stay_stopped_after_a_conflict() -> Replacements:
     """A supervisor restarts a diverged member until its data is overwritten."""
     yield divergence, "leave_note", lambda *_: ""
+
+
+@mutant("thesis 4.1", scenario=scenarios.wiped_founders_are_no_successors)
+def hear_successors_only_within_the_origin() -> Replacements:
+    """The last copy of the data takes two wiped founders for repaired members, and follows their second cluster."""
+    yield Engine, "has_missed_changes", lambda self, theirs: theirs.members_index > self.lineage().members_index
