@@ -52,10 +52,14 @@ def _hash(data: bytes) -> int:
     return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
 
 
-def row_hash(position: int, key: bytes, value: bytes, revision: int) -> int:
-    """Hash a key together with its value, its revision and its position in the insertion order."""
-    mixed = position * _POSITION + revision * _REVISION + crc32(value, crc32(key)) * _CONTENT
-    return mixed * mixed  # without the square, the sum would stay the same if two rows swapped their revisions
+def hash_keys(rows: Iterable[tuple[int, bytes, bytes | None, int]]) -> int:
+    """Return the sum of the hashes of these rows of (position, key, value, revision), except those without a value."""
+    # Without the square, the sum would stay the same if two rows swapped their revisions.
+    return sum(
+        (position * _POSITION + revision * _REVISION + crc32(value, crc32(key)) * _CONTENT) ** 2
+        for position, key, value, revision in rows
+        if value is not None
+    )
 
 
 def session_hash(number: int, session: Session) -> int:
@@ -100,7 +104,7 @@ class StateDigest:
     def add_keys(self, parts: Iterable[Columns]) -> Iterator[Columns]:
         """Hash the rows of the keys of a state that is being loaded, and yield them."""
         for columns in parts:
-            self._keys += sum(map(row_hash, *columns))
+            self._keys += hash_keys(zip(*columns, strict=True))
             yield columns
 
     def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
@@ -150,7 +154,7 @@ class StateDigest:
         """Subtract the hashes of up to `count` removed items."""
         items = self._deleted[-count:]
         del self._deleted[-count:]
-        self._keys -= sum(row_hash(item.position, item.key, item.value, item.revision) for item in paced(items))
+        self._keys -= hash_keys((item.position, item.key, item.value, item.revision) for item in paced(items))
         free(items)
 
     def _settle_keys(self, count: int) -> None:
@@ -160,15 +164,15 @@ class StateDigest:
         positions = [*map(attrgetter("position"), changes)]
         last = dict(zip(positions, changes, strict=True))
         first = dict(zip(reversed(positions), reversed(changes), strict=True))
-        total = self._keys
-        for at, new in paced(last.items()):
-            key = new.key
-            old = first[at]
-            if new.value is not None:
-                total += row_hash(at, key, new.value, new.revision)
-            if old.previous is not None:
-                total -= row_hash(at, key, old.previous, old.previous_revision)
-        self._keys = total & _MASK
+        keys = [change.key for change in paced(last.values())]
+        for sign, rows, value, revision in (
+            (1, [*last.values()], "value", "revision"),
+            (-1, [*map(first.__getitem__, last)], "previous", "previous_revision"),
+        ):
+            values = map(attrgetter(value), paced(rows))
+            revisions = map(attrgetter(revision), rows)
+            self._keys += sign * hash_keys(zip(last, keys, values, revisions, strict=True))
+        self._keys &= _MASK
 
     def _settle_system_rows(self) -> None:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):

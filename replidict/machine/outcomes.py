@@ -282,13 +282,15 @@ class Changes(msgspec.Struct):
         self.digest = last.digest
         self.bytes += sum(map(attrgetter("bytes"), later))
         self.requests += tuple(chain.from_iterable(map(attrgetter("requests"), later)))
-        for each in later:
-            if each.cleared:
-                self.rows = []
-                self.deleted = []
-                self.cleared = True
-            self.rows += each.rows
-            self.sessions |= each.sessions
-            if each.deleted or each.system_rows:
-                self.deleted += each.deleted
-                self.system_rows |= each.system_rows
+        for sessions in filter(None, map(attrgetter("sessions"), later)):
+            self.sessions |= sessions
+        for system_rows in filter(None, map(attrgetter("system_rows"), later)):
+            self.system_rows |= system_rows
+        if any(map(attrgetter("cleared"), later)):
+            last_clear = max(number for number, each in enumerate(later) if each.cleared)
+            later = later[last_clear:]
+            self.rows = []
+            self.deleted = []
+            self.cleared = True
+        self.rows += chain.from_iterable(map(attrgetter("rows"), later))
+        self.deleted += chain.from_iterable(map(attrgetter("deleted"), later))

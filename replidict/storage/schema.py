@@ -71,8 +71,7 @@ class Applied(msgspec.Struct, frozen=True, array_like=True):
     """The number of rows in the table `session`."""
 
     digest: bytes = b""
-    """The digest of the state, or empty bytes if it was not computed. It is computed when the tables are brought up to
-    date, for example when the node is closed."""
+    """The digest of the state, or empty bytes if it was not computed (see `state.table_digest`)."""
 
     system_rows: int | None = None
     """The number of rows in the table `kept`, or None if release 0.1.0 wrote the file."""

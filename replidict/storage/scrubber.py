@@ -410,6 +410,8 @@ class Shrinker:
                 store.write_changes()
                 if not store.table.leftover:
                     store.tidy()
+            elif idle and store.lacks_digest:
+                store.write_changes()
             began = self._clock()
             pages, free = store.file.pages()
             room = store.measure()

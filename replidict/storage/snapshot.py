@@ -263,7 +263,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
     journal = read_journal(db)
     for keys, row in enumerate(reported(key_rows(db, journal), applied.rows, progress), 1):
         if applied.digest:
-            hashes += digest.row_hash(*row)
+            hashes += digest.hash_keys([row])
         if keys % CHECK_ROWS == 0:
             look_up()
             time.sleep(PAUSE)

@@ -99,6 +99,7 @@ class Store:
         self.needless_damage: str | None = None
         """Describes damage in log entries that this node can do without. `finish_opening` deletes them."""
         self._preloaded: LoadedState | None = None
+        self._machine: StateMachine | None = None
         self._commits_at_tidy: int | None = None
         """The file's number of commits when `tidy` last ended."""
         self._wal_copied = False
@@ -207,6 +208,8 @@ class Store:
             state = self._preloaded
             self._preloaded = None
             machine.restore(state or self._read_state())
+        self._machine = machine
+        self.table.digest_is_slow = machine.digest_is_slow
 
     def finish_opening(self) -> None:
         """Finish the edits that the last run left unfinished, and delete damaged entries that are no longer needed.
@@ -340,7 +343,7 @@ class Store:
         self.file.space.unmeasured -= COMMIT_BYTES  # this commit uses up some of the room that was last measured
         with self.file.writing():
             with self.file.transaction():
-                applied = self.table.write_small_step()
+                applied = self.table.write_small_step(self.applied)
                 self._put_applied(applied)
                 self._compact()
             self.table.written()
@@ -357,10 +360,25 @@ class Store:
             keep_alive()
             with self.file.writing():
                 with self.file.transaction():
-                    applied = self.table.write_large_step()
+                    applied = self.table.write_large_step(self.applied)
                     self._put_applied(applied)
                 self.table.written()
             self._finish_edits()
+        if self.lacks_digest:
+            self._add_digest()
+
+    @property
+    def lacks_digest(self) -> bool:
+        """Whether the state table can't be checked for outdated rows until `write_changes` is called."""
+        return self.applied.index > 0 and not self.applied.digest
+
+    def _add_digest(self) -> None:
+        """Store the state machine's digest, if the state table has the same state."""
+        machine = self._machine
+        if machine is not None and machine.applied_index == self.applied.index:
+            applied = replace(self.applied, digest=machine.digest())
+            with self.file.writing(), self.file.transaction():
+                self._put_applied(applied)
 
     def _put_applied(self, applied: schema.Applied) -> None:
         """Store what the state table now includes, in the transaction that has changed the table (rule 2)."""
@@ -471,6 +489,7 @@ class Store:
             self._delete_entries(self.log.last_index)
             self._put_applied(replace(self.applied, revision=revision, digest=b""))
         machine.skip_to(revision)
+        self._add_digest()
         return True
 
     # -- room on the disk -------------------------------------------------------------------------------------------

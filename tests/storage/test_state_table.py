@@ -1,18 +1,23 @@
-"""A node sends no heartbeats while SQLite commits, so no step of the state table may be large."""
+"""The steps of the state table are small, because a node sends no heartbeats meanwhile, and each can be checked."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 from contextvars import copy_context
 
 import pytest
 
 from replidict.machine import commands as cmd
+from replidict.machine import digest
 from replidict.machine.codec import encode_key
 from replidict.machine.outcomes import Changes
 from replidict.runtime.long_work import on_long_work
+from replidict.storage import scrubber
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.state import journal, state_table
 from replidict.storage.state.state_table import GATHER_BYTES, GATHER_ROWS, GATHER_ROWS_AGAIN, REST_ENTRIES
-from tests.support.storage import Rig, encode, in_memory, rig
+from tests.support.storage import Rig, encode, execute, image, in_memory, put, raised, rig, verdict
 
 MIB = 1024 * 1024
 
@@ -75,3 +80,54 @@ def test_little_is_committed_between_two_heartbeats(one: Rig, writes) -> None:
         silences.append(0)
     assert 0 < max(silences) <= 4 * MIB
     assert one.store.table.bytes_behind <= GATHER_BYTES
+
+
+def test_an_outdated_row_is_noticed_after_a_kill(one: Rig, tmp_path) -> None:
+    """The disk has dropped a write, so the row's checksum is right."""
+    one.put("k", "old")
+    one.store.flush()
+    one.connection.execute("CREATE TABLE earlier AS SELECT * FROM state")
+    one.put_many("k", state_table.GATHER_ENTRIES, "new")
+    one.store.update_table()
+    killed = image(one.directory.path, tmp_path / "killed")
+    execute(killed / FILE_NAME, "REPLACE INTO state SELECT * FROM earlier")
+    assert "diverged" in verdict(killed, one.everything())
+
+
+def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, monkeypatch) -> None:
+    """That holds for every kind of row, whether it is in a table, in the journal, or left over."""
+    for name, value in {"GATHER_ENTRIES": 6, "GATHER_ROWS": 3, "STEP_BYTES": 1, "PIECE_ROWS": 1}.items():
+        monkeypatch.setattr(state_table, name, value)
+    monkeypatch.setattr(journal, "LARGE_KEYS", 5)
+    monkeypatch.setattr(journal, "DUE_SHARE", 4)
+    rng = random.Random(0)
+    store = raised(one, journal.JOURNAL_LEVEL).store
+    store.file.space.fits = lambda pages: rng.random() < 0.7
+    digests = {}
+    derived = 0
+    for number in range(300):
+        key = f"k{rng.randrange(30)}"
+        write = put(key, number)
+        operations = [write, cmd.Expiring(write, 1000 + number, None), cmd.Delete(write.key), cmd.DeletePrefix(key)]
+        one.perform(*rng.choices(operations, (4, 8, 1, 1), k=2))
+        if number == 150:
+            one.perform(cmd.Clear(), update("k", 10))
+        digests[one.machine.applied_index] = one.machine.digest()
+        if store.applied.digest and store.applied.index in digests:
+            assert store.applied.digest == digests[store.applied.index]
+            derived += store.applied.index < one.machine.applied_index - 1
+    assert derived > 200 and store.journal.rows and store.table.leftover
+
+
+def test_a_digest_that_would_delay_writes_is_stored_when_the_node_is_idle(one: Rig, monkeypatch) -> None:
+    """Otherwise a dict that was loaded in one call could not be checked until it is written to again."""
+    monkeypatch.setattr(digest, "SETTLE_ROWS", 100)
+    one.perform(update("k", GATHER_ROWS + 1))
+    one.store.update_table()
+    assert not one.store.table.behind and not one.store.applied.digest
+    now = 0.0
+    shrinker = scrubber.Shrinker(one.store, lambda: now)
+    for _ in range(2):
+        now += scrubber.SHRINK_EVERY
+        shrinker.step()
+    assert one.store.applied.digest == one.machine.digest()

@@ -33,6 +33,7 @@ from replidict.storage.schema import (
 )
 from replidict.storage.state.journal import Overwrites, RowJournal, is_short_overwrite, read_journal
 from replidict.storage.state.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
+from replidict.storage.state.table_digest import digest_after
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #
@@ -162,6 +163,8 @@ def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
 # 4. A short command can remove many keys, and one step must record all their rows. That step is deferred until a few
 #    more entries have been applied, so that no write has to wait for both the command and the step.
 # 5. In a large dict, a step gives most overwritten rows to the `journal`, which counts as a part of the tables.
+# 6. Each step stores the digest of the tables (see `table_digest`), unless very many rows would have to be hashed
+#    first. The owner then adds it when the node is idle, or a later step does.
 
 
 GATHER_ENTRIES = 256
@@ -212,6 +215,8 @@ class _Gathered(msgspec.Struct):
     changes: Changes
     rows: int
     """How many rows were changed or deleted."""
+    digest: bytes = b""
+    """The digest afterwards. It is noted only if the tables have none to derive the next from. A step ends here."""
 
 
 class _StepSize(msgspec.Struct):
@@ -236,8 +241,6 @@ class StateTable:
         """How many changed rows the buffer has."""
         self.bytes_behind = 0
         """The size of those rows."""
-        self._most_rows = GATHER_ROWS
-        """The row limit of the buffer."""
         self.most_bytes = GATHER_BYTES
         """The size limit of the buffer. A node that is short of memory lowers it."""
         self._batches_to_wait = 0
@@ -256,6 +259,8 @@ class StateTable:
         """The rows of `kept` that the metadata `unfinished` lists for deletion."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
+        self.digest_is_slow: Callable[[], bool] = lambda: False
+        """Whether the state machine would take long to compute its digest (rule 6)."""
 
     @property
     def gathered(self) -> Iterator[Changes]:
@@ -277,14 +282,6 @@ class StateTable:
         self._rows += rows
         self.bytes_behind += changes.bytes
 
-        # If the table is small and few keys are added, the buffered changes overwrite each other. A step writes each
-        # row only once, so the buffer may hold more.
-        added_keys = changes.next_position - self._gathered[0].changes.next_position
-        if changes.keys <= GATHER_ROWS and added_keys <= GATHER_ROWS:
-            self._most_rows = GATHER_ROWS_AGAIN
-        else:
-            self._most_rows = GATHER_ROWS
-
         if self._batches_to_wait:
             self._batches_to_wait -= 1
         elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:
@@ -298,10 +295,17 @@ class StateTable:
         deferred after a mass deletion."""
         self.due = not self._batches_to_wait and (
             len(self._gathered) >= GATHER_ENTRIES
-            or self._rows >= self._most_rows
+            or (self._rows >= GATHER_ROWS and self._rows >= self._most_rows())
             or self.bytes_behind >= self.most_bytes
-            or (self._rows > 0 and self._large.waiting_bytes >= LARGE_FACTOR * self.most_bytes)
+            or (self._large.waiting_bytes >= LARGE_FACTOR * self.most_bytes and self._rows > 0)
         )
+
+    def _most_rows(self) -> int:
+        """Return the row limit of the buffer, which must not be empty. If the table is small and few keys are added,
+        the buffered changes overwrite each other. A step writes each row only once, so the buffer may hold more."""
+        latest = self._gathered[-1].changes
+        added_keys = latest.next_position - self._gathered[0].changes.next_position
+        return GATHER_ROWS_AGAIN if latest.keys <= GATHER_ROWS and added_keys <= GATHER_ROWS else GATHER_ROWS
 
     def clear(self) -> None:
         """Forget all changes and leftover rows in the caller's transaction, because a snapshot replaces the tables."""
@@ -327,26 +331,29 @@ class StateTable:
 
     # -- how much a step writes -------------------------------------------------------------------------------------
 
-    def write_small_step(self) -> schema.Applied:
+    def write_small_step(self, applied: schema.Applied) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
-        back within its limits, if `MAX_STEP_BYTES` allows that. Returns the tables' new `Applied`."""
-        excess_rows = self._rows - self._most_rows
+        back within its limits, if `MAX_STEP_BYTES` allows that. Given the tables' `Applied`, returns the new one."""
+        excess_rows = self._rows - self._most_rows()
         excess_bytes = self.bytes_behind - self.most_bytes
-        return self._write_step(excess_rows, excess_bytes, with_digest=False)
+        with_digest = not self.digest_is_slow()
+        if with_digest and not applied.digest and not any(map(attrgetter("digest"), self._gathered)):
+            latest = self._gathered[-1]
+            latest.digest = latest.changes.digest()
+        return self._write_step(applied, excess_rows, excess_bytes, with_digest=with_digest)
 
-    def write_large_step(self) -> schema.Applied:
-        """As part of the caller's transaction, write many of the oldest changes. Returns the tables' new `Applied`."""
-        return self._write_step(least_rows=0, least_bytes=LARGE_STEP_BYTES, with_digest=True)
+    def write_large_step(self, applied: schema.Applied) -> schema.Applied:
+        """Like `write_small_step`, but write many of the oldest changes."""
+        return self._write_step(applied, least_rows=0, least_bytes=LARGE_STEP_BYTES, with_digest=True)
 
-    def _write_step(self, least_rows: int, least_bytes: int, *, with_digest: bool) -> schema.Applied:
+    def _write_step(
+        self, applied: schema.Applied, least_rows: int, least_bytes: int, *, with_digest: bool
+    ) -> schema.Applied:
         """Write the oldest changes in the caller's transaction, and return the tables' new `Applied`. The changes stay
         in the buffer until `written` is called.
 
         A small table gets all changes. A large one gets as many as `_plan_step` chooses for `least_rows` and
-        `least_bytes`.
-
-        `with_digest` adds the digest of the state to the result, which takes a moment to compute. The digest is empty
-        if the state machine is already ahead of the entries written here.
+        `least_bytes`. `with_digest` says whether to ask the state machine for its digest.
         """
         if self._is_small():
             count = len(self._gathered)
@@ -356,10 +363,15 @@ class StateTable:
         batches = list(islice(self._gathered, count))
         changes = Changes()
         changes.absorb(*map(attrgetter("changes"), batches))
+        rows = sum(map(attrgetter("rows"), batches))
+        digest = batches[-1].digest
+        if with_digest and not digest:
+            digest = changes.digest()  # empty if the state machine is ahead
+        if not digest and rows <= GATHER_ROWS_AGAIN:
+            digest = digest_after(self._file.db, applied, changes, self.journal.overwrites, self._recorded_names)
         self._write(changes)
         self.pages_changed += pages
         self.on_moved(changes)
-        rows = sum(map(attrgetter("rows"), batches))
         self._uncommitted = _StepSize(count, rows, changes.bytes)
         return schema.Applied(
             index=changes.index,
@@ -368,7 +380,7 @@ class StateTable:
             next_position=changes.next_position,
             rows=changes.keys,
             sessions=changes.session_count,
-            digest=changes.digest() if with_digest else b"",
+            digest=digest,
             system_rows=changes.system_row_count,
         )
 
@@ -388,8 +400,7 @@ class StateTable:
     def _bytes_to_write(self) -> int:
         """Return the size of the buffered rows, counting only the last change to each."""
         rows = list(chain.from_iterable(changes.rows for changes in self.gathered))
-        positions = map(attrgetter("position"), rows)
-        latest = dict(zip(positions, rows, strict=True))
+        latest = _latest_by_position(rows, removed=[])
         return sum(len(row.key) + len(row.value) for row in paced(latest.values()) if row.value is not None)
 
     def _plan_step(self, least_rows: int, least_bytes: int) -> tuple[int, int]:
@@ -415,6 +426,8 @@ class StateTable:
             rows += batch.rows
             size = next_size
             pages |= _pages(batch.changes, has_journal)
+            if batch.digest:
+                break
         return count, len(pages)
 
     # -- writing the rows -------------------------------------------------------------------------------------------
@@ -525,7 +538,7 @@ class StateTable:
 
 def _latest_by_position(rows: list[KeyChange], removed: list[int]) -> dict[int, KeyChange]:
     """Return the last change to each position, except for the `removed` positions."""
-    latest = {row.position: row for row in paced(rows)}
+    latest = dict(zip(map(attrgetter("position"), paced(rows)), rows, strict=True))
     for position in latest.keys() & paced(removed):
         del latest[position]
     return latest
@@ -534,12 +547,13 @@ def _latest_by_position(rows: list[KeyChange], removed: list[int]) -> dict[int, 
 def _as_state_rows(latest: dict[int, KeyChange]) -> list[StateRow]:
     """Return a row of the table `state` for each change that stores a value: the position, key, value, revision and
     checksum."""
-    return [
-        # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
-        (at, bytearray(row.key), bytearray(row.value), row.revision, state_crc(at, row.key, row.value, row.revision))
-        for at, row in paced(latest.items())
-        if row.value is not None
-    ]
+    rows = []
+    for at, row in paced(latest.items()):
+        if (value := row.value) is not None:
+            key = row.key
+            # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
+            rows.append((at, bytearray(key), bytearray(value), row.revision, state_crc(at, key, value, row.revision)))
+    return rows
 
 
 def _write_sessions(db: sqlite3.Connection, sessions: Mapping[int, Session | None]) -> None:

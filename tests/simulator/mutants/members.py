@@ -69,7 +69,7 @@ def members_before_the_state() -> Replacements:
     def flush(self: store.Store) -> None:
         while self.table.behind:
             with self.file.errors("write"), self.file.transaction():
-                self._put_applied(self.table.write_large_step())
+                self._put_applied(self.table.write_large_step(self.applied))
             self.table.written()
 
     yield store.Store, "flush", flush

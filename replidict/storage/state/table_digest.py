@@ -1,0 +1,51 @@
+"""The digest that a step stores with the tables. Loading compares it with the rows.
+
+If the disk drops a write, a page keeps its earlier rows, whose checksums are right. Only the digest shows that.
+
+The state machine knows only its present digest. If a step leaves some changes in the buffer, its digest is derived
+from that of the previous step.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from replidict.machine.digest import StateDigest, digest_of
+from replidict.machine.outcomes import Changes, Session
+from replidict.storage.schema import ONE_STATEMENT, Applied
+from replidict.storage.state.journal import Overwrites
+
+
+def digest_after(
+    db: sqlite3.Connection, applied: Applied, changes: Changes, journal: Overwrites, deleted_names: set[str]
+) -> bytes:
+    """Return the digest that the tables will have once `changes` are written, or empty bytes if it can't be derived.
+    `applied` describes the tables as they are now. `deleted_names` are rows of `kept` that are only left over."""
+    if not applied.digest or changes.cleared:
+        return b""
+    found = _rows(db, "SELECT number, data FROM session WHERE number IN", list(changes.sessions))
+    sessions = {number: msgspec.msgpack.decode(data, type=Session) for number, data in found}
+    found = _rows(db, "SELECT name, data FROM kept WHERE name IN", list(changes.system_rows.keys() - deleted_names))
+    system_rows = dict(journal.over_system_rows(found))
+
+    hashes = StateDigest(sessions)
+    before = hashes.settle()
+    hashes.follow(changes, system_rows)
+    difference = hashes.settle() - before
+
+    counters = digest_of(0, applied.revision, applied.next_position)
+    rows = int.from_bytes(applied.digest, "little") - int.from_bytes(counters, "little")
+    return digest_of(rows + difference, changes.revision, changes.next_position)
+
+
+def _rows(db: sqlite3.Connection, select: str, keys: Sequence[int | str]) -> list[Any]:
+    """Run a query that ends with `IN` for these primary keys, a few at a time."""
+    rows: list[Any] = []
+    for start in range(0, len(keys), ONE_STATEMENT):
+        some = keys[start : start + ONE_STATEMENT]
+        rows += db.execute(f"{select} ({', '.join('?' * len(some))})", some)
+    return rows
