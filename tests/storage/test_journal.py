@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 import sys
+import tracemalloc
 from contextlib import closing, suppress
 from unittest import mock
 
@@ -198,6 +199,20 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
         flip(path / FILE_NAME, offset, offset % 8)
         verdicts.append(verdict(path, expected))
     assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
+
+
+def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
+    """Apart from the values, which it shares with the dict. An object for each number would take 250 bytes a key."""
+    crashed, _ = in_mid_merge
+    with rig(image(crashed, tmp_path / "node")) as one:
+        tracemalloc.start()
+        try:
+            one.store.journal.load()
+            used, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        value = one.store.journal.overwrites.value_at(1).value
+        assert used / one.store.journal.rows - sys.getsizeof(value) < 80
 
 
 def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):

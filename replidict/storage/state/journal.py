@@ -21,12 +21,16 @@ Rules:
 from __future__ import annotations
 
 import sqlite3
+from array import array
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Generator, Iterable
 from contextlib import closing
+from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
+from typing_extensions import override
 
 from replidict.machine.leases import DEADLINE_ROW
 from replidict.machine.outcomes import KeyChange
@@ -87,6 +91,18 @@ class Overwrites(msgspec.Struct, array_like=True):
     def __len__(self) -> int:
         return max(len(self.values), len(self.deadlines))
 
+    def value_at(self, position: int) -> NewValue | None:
+        """Return the new value of the key at this position, if it has one."""
+        return self.values.get(position)
+
+    def deadline_at(self, position: int) -> bytes | None:
+        """Return the new deadline of the key at this position, if it has one."""
+        return self.deadlines.get(position)
+
+    def positions(self) -> set[int]:
+        """Return the positions of all keys that are mentioned."""
+        return self.values.keys() | self.deadlines.keys()
+
     def absorb(self, later: Overwrites) -> None:
         """Add the content of a later record."""
         self.values |= later.values
@@ -97,24 +113,79 @@ class Overwrites(msgspec.Struct, array_like=True):
         with closing(rows):
             for row in rows:
                 position, key, _, revision = row
-                new = self.values.get(position)
+                new = self.value_at(position)
                 yield (position, key, new.value, new.revision) if new and new.revision > revision else row
 
     def over_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Generator[tuple[str, bytes]]:
         """Yield the current version of each row of `kept`."""
-        return ((name, self.deadlines.get(_position_in(name)) or data) for name, data in rows)
+        return ((name, self.deadline_at(_position_in(name)) or data) for name, data in rows)
 
     def value_rows(self, positions: Iterable[int]) -> list[tuple[int, bytearray, int, int]]:
         """Return the position, value, revision and checksum of those keys that have a new value."""
-        return [(at, bytearray(new.value), new.revision, new.crc) for at in positions if (new := self.values.get(at))]
+        return [(at, bytearray(new.value), new.revision, new.crc) for at in positions if (new := self.value_at(at))]
 
     def deadline_rows(self, positions: Iterable[int]) -> list[tuple[str, bytearray, int]]:
         """Return the rows of `kept` for those keys that have a new deadline."""
         return [
             (name := f"{DEADLINE_ROW}{at}", bytearray(data), named_row_crc(name, data))
             for at in positions
-            if (data := self.deadlines.get(at))
+            if (data := self.deadline_at(at))
         ]
+
+
+class _Packed:
+    """The content of some records, in arrays. It can't be changed, but takes a fifth of the memory."""
+
+    def __init__(self, content: Overwrites) -> None:
+        self.positions = array("q", sorted(content.positions()))
+        nothing = NewValue(b"", 0, 0)
+        rows = [content.value_at(at) or nothing for at in self.positions]
+        self._values = [row.value for row in rows]
+        self._revisions = array("q", [row.revision for row in rows])
+        self._crcs = array("I", [row.crc for row in rows])
+        deadlines = [content.deadline_at(at) or b"" for at in self.positions]
+        self._deadlines = b"".join(deadlines)
+        self._starts = array("I", accumulate(map(len, deadlines), initial=0))
+
+    def _find(self, position: int) -> int | None:
+        index = bisect_left(self.positions, position)
+        return index if index < len(self.positions) and self.positions[index] == position else None
+
+    def value_at(self, position: int) -> NewValue | None:
+        index = self._find(position)
+        if index is None or not self._revisions[index]:
+            return None
+        return NewValue(self._values[index], self._revisions[index], self._crcs[index])
+
+    def deadline_at(self, position: int) -> bytes | None:
+        index = self._find(position)
+        if index is None:
+            return None
+        return self._deadlines[self._starts[index] : self._starts[index + 1]] or None
+
+
+class _AfterRestart(Overwrites, kw_only=True):
+    """The content of the records that an earlier run has left, and of those that were added since."""
+
+    earlier: _Packed
+
+    @override
+    def __len__(self) -> int:
+        return len(self.earlier.positions) + Overwrites.__len__(self)
+
+    @override
+    def value_at(self, position: int) -> NewValue | None:
+        return self.values.get(position) or self.earlier.value_at(position)
+
+    @override
+    def deadline_at(self, position: int) -> bytes | None:
+        if position in self.deadlines:
+            return self.deadlines[position]
+        return self.earlier.deadline_at(position)
+
+    @override
+    def positions(self) -> set[int]:
+        return Overwrites.positions(self).union(self.earlier.positions)
 
 
 _decode = msgspec.msgpack.Decoder(Overwrites).decode
@@ -236,6 +307,8 @@ class RowJournal:
         self._forget()
         for number, data in records(self._db):
             self._remember(number, _decode(data), len(data))
+        if self.rows:  # loading the dict reuses the memory that this frees
+            self.overwrites = _AfterRestart(earlier=_Packed(self.overwrites))
 
     def clear(self) -> None:
         """Delete all records, because a snapshot replaces the tables."""
@@ -290,7 +363,7 @@ class RowJournal:
                 record.deadlines[at] = system_rows.pop(deadlines.pop(at))
             # A key that had no deadline needs a row (rule 1). For the others, this changes no page.
             put(self._db, *_ADD_DEADLINES, record.deadline_rows(paced(record.deadlines)))
-        record.deadlines |= {at: None for at in paced(deadlines) if self.overwrites.deadlines.get(at)}
+        record.deadlines |= {at: None for at in paced(deadlines) if self.overwrites.deadline_at(at)}
         if record:
             self._append(record)
 
@@ -320,7 +393,7 @@ class RowJournal:
         many pages of the state table that has changed."""
         overwrites = self.overwrites
         if self._merge is None:
-            positions = sorted(overwrites.values.keys() | overwrites.deadlines.keys(), reverse=True)
+            positions = sorted(overwrites.positions(), reverse=True)
             self._merge = _Merge(self.end, positions, Overwrites())
             keep_alive()
         if not self._merge.positions:

@@ -679,6 +679,6 @@ def read_system_rows(db: sqlite3.Connection, journal: Overwrites, after: str = "
     with closing(checked(cursor, named_row_crc, "the row {!r} of `kept`")) as rows:
         if removed:
             rows = ((name, data) for name, data in rows if name not in removed)
-        if journal.deadlines:
+        if journal:
             rows = journal.over_system_rows(rows)
         yield from rows
