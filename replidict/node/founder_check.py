@@ -25,7 +25,7 @@ from replidict.errors import ReplidictError, StorageError, printable
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Call
 from replidict.status import Status
-from replidict.storage.atomic_files import remove, write_atomically
+from replidict.storage.atomic_files import read_small_file, remove, write_atomically
 
 TAKEN = "taken"
 
@@ -158,12 +158,7 @@ class FounderCheck:
 
     def _read_taken(self) -> frozenset[str]:
         """Return the addresses that were taken in the last run, without those that a corrected list has dropped."""
-        try:
-            listed = self._path.read_text(encoding="utf-8", errors="replace").split()
-        except FileNotFoundError:
-            return frozenset()
-        except OSError as error:
-            raise StorageError(f"{self._path}: can't be read: {error}") from error
+        listed = read_small_file(self._path).decode(errors="replace").split()
         return frozenset(self._engine.peers.keys() & listed)
 
     def objection(self) -> str | None:

@@ -19,7 +19,7 @@ from replidict.errors import StorageError
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME
 from replidict.storage import high_water_mark, last_run
-from replidict.storage.atomic_files import write_atomically
+from replidict.storage.atomic_files import read_small_file, write_atomically
 from replidict.storage.damage import DISK_ADVICE
 from replidict.storage.database import UNSYNCED
 from replidict.storage.directory import MEMBER as MEMBER
@@ -82,12 +82,7 @@ Record = TypeVar("Record", MemberFacts, RepairRecord)
 
 def read_record(path: Path, kind: type[Record]) -> Record | None:
     """Return the record in a file, or None if the file is missing or damaged. Raises `StorageError`."""
-    try:
-        checksum, _, data = path.read_bytes().partition(b" ")
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise StorageError(f"{path}: can't be read: {error}. {DISK_ADVICE}") from error
+    checksum, _, data = read_small_file(path).partition(b" ")
     return msgspec.json.decode(data, type=kind) if checksum == b"%08x" % zlib.crc32(data) else None
 
 

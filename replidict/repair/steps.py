@@ -40,6 +40,7 @@ from replidict.storage import schema
 from replidict.storage.atomic_files import remove, write_atomically
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState, identity_of
 from replidict.storage.disk_space import spare_reserve
+from replidict.storage.damage import is_unreadable
 from replidict.storage.high_water_mark import read_mark
 from replidict.version import THIS
 
@@ -78,7 +79,9 @@ class Repair:
         try:
             mark = read_mark(directory)
         except OSError as error:
-            raise RepairRefusedError(f"its mark can't be read: {error}") from error
+            if not is_unreadable(error):
+                raise RepairRefusedError(f"its mark can't be read: {error}") from error
+            mark = None  # as if its checksums were wrong
         applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
         folder = unused_folder(directory, new_id)
         return cls(directory, RepairRecord("asking", old, new_id, now, printable(finding, 1000), *applied, folder))

@@ -11,8 +11,12 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from replidict.errors import StorageError
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
 from replidict.runtime.paths import expand_home
+from replidict.storage.damage import DISK_ADVICE, is_unreadable
+
+logger = Logger(__name__)
 
 
 @contextmanager
@@ -73,6 +77,20 @@ def sync_name(path: Path) -> None:
     on the parent. Raises `OSError`."""
     with suppress(PermissionError):
         sync(path.parent)
+
+
+def read_small_file(path: Path) -> bytes:
+    """Return the content of a file that a node can do without. It is empty if the file is missing, or if the disk can't
+    read it, which is the same as garbled content. Raises `StorageError`."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+    except OSError as error:
+        if not is_unreadable(error):
+            raise StorageError(f"{path}: can't be read: {error}. {DISK_ADVICE}") from error
+        logger.warning("%s can't be read, and counts as damaged: %s. Check the disk", path, error)
+        return b""
 
 
 def write_atomically(path: Path, text: str) -> None:

@@ -24,6 +24,9 @@ FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
 """The exceptions that reading or writing a file may raise. sqlite3 raises `ValueError` if it can't decode damaged
 text."""
 
+_IO_ERRORS = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
+"""ext4 and XFS raise the last two if their own records of a file are damaged."""
+
 
 def damaged(file: Path, what: str, *, repairable: bool = True) -> DamagedStorageError:
     """Return the error for a node's database. `what` describes the damage."""
@@ -74,8 +77,11 @@ def describe_error(error: BaseException) -> str:
 
 
 def is_damage(error: BaseException) -> bool:
-    """Whether this error means that the file is damaged, and not that the disk is full or failing."""
+    """Whether this error means that the file is damaged, and not that the disk is full or can't be written to. An
+    `OSError` doesn't say whether a read or a write has failed, so a reader asks `is_unreadable` instead."""
     if isinstance(error, sqlite3.Error):
+        if getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_CORRUPTFS):
+            return True
         return sqlite_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
     return not isinstance(error, OSError)
 
@@ -90,4 +96,4 @@ def is_io_error(error: BaseException) -> bool:
     """Whether this error means that the disk is failing."""
     if isinstance(error, sqlite3.Error):
         return sqlite_code(error) == sqlite3.SQLITE_IOERR
-    return isinstance(error, OSError) and error.errno == errno.EIO
+    return isinstance(error, OSError) and error.errno in _IO_ERRORS

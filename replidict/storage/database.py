@@ -23,7 +23,7 @@ from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
-from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, sqlite_code
+from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, is_unreadable, sqlite_code
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
     check_wal,
@@ -222,7 +222,7 @@ def check_outside(file: Path, *, synced: bool) -> None:
 
     The file's node must not be running in this process, because closing the file drops SQLite's locks on it.
     """
-    with refusing(file):
+    with refusing(file, is_unreadable):
         with file.open("rb") as raw:
             header = raw.read(100)
         if header[:16] != b"SQLite format 3\0":
@@ -267,11 +267,12 @@ def check_inside(db: sqlite3.Connection, file: Path) -> None:
 
 
 @contextmanager
-def refusing(file: Path) -> Iterator[None]:
-    """Turn the errors of a block that opens a node's file into a `StorageError` with the right advice."""
+def refusing(file: Path, means_damage: Callable[[BaseException], bool] = is_damage) -> Iterator[None]:
+    """Turn the errors of a block that opens a node's file into a `StorageError` with the right advice. A block that
+    only reads passes `is_unreadable`."""
     try:
         yield
     except FAILURES as error:
-        if is_damage(error):
+        if means_damage(error):
             raise damaged(file, f"can't be opened: {error}") from error
         raise StorageError(f"{file}: can't be opened: {error}. {DISK_ADVICE}") from error

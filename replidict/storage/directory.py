@@ -28,7 +28,7 @@ from replidict.runtime.paths import FILE_NAME as FILE_NAME
 from replidict.runtime.paths import expand_home
 from replidict.security import named_among
 from replidict.storage import high_water_mark, schema
-from replidict.storage.atomic_files import new_database, remove, sync_name, write_atomically
+from replidict.storage.atomic_files import new_database, read_small_file, remove, sync_name, write_atomically
 from replidict.storage.damage import damage_advice
 from replidict.storage.directory_lock import DirectoryLock, in_use
 from replidict.storage.lost_files import refuse_if_lost
@@ -139,10 +139,7 @@ class Directory:
         It is stored until the node has joined. If the join is interrupted, the next attempt uses the same id, because
         the cluster may already have admitted the node. Raises `StorageError`.
         """
-        try:
-            known = self.joining.read_bytes() if self.joining.exists() else b""
-        except OSError as error:
-            raise StorageError(f"{self.joining}: can't be read: {error}") from error
+        known = read_small_file(self.joining)
         if _ID.fullmatch(known):  # an earlier release may have left it half written
             return known.decode()
         node_id = uuid.uuid4().hex

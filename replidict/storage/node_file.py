@@ -19,7 +19,7 @@ from pathlib import Path
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url, sqlite_uri
 from replidict.storage import atomic_files, schema
-from replidict.storage.damage import DISK_ADVICE, FAILURES, MEMORY_ADVICE, damaged, describe_error, is_damage
+from replidict.storage.damage import DISK_ADVICE, FAILURES, MEMORY_ADVICE, damaged, describe_error, is_damage, is_unreadable
 from replidict.storage.database import path_of
 from replidict.storage.disk_space import NO_ROOM, DiskSpace, count_pages
 from replidict.storage.high_water_mark import HighWaterMark
@@ -240,7 +240,8 @@ class NodeFile:
         """Return the error for a failure to `verb`. It says whether the file is damaged, or else what to check."""
         if isinstance(error, schema.Damage):
             return self.broken(str(error))
-        if isinstance(error, FAILURES) and is_damage(error):
+        means_damage = is_unreadable if verb == "read" else is_damage
+        if isinstance(error, FAILURES) and means_damage(error):
             return self.broken(f"could not {verb}: {error}")
         advice = MEMORY_ADVICE if isinstance(error, MemoryError) else DISK_ADVICE
         return StorageError(

@@ -47,7 +47,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
-from replidict.storage.damage import damage_advice
+from replidict.storage.damage import damage_advice, is_unreadable
 from replidict.storage.directory import leave_note
 from replidict.storage.disk_space import Forecast
 from replidict.storage.log import log_rows
@@ -238,11 +238,12 @@ class Scrubber:
             for size in wal.verify():
                 self._wal_due += size / self._rate
                 yield
-        except schema.Damage as error:
+        except (schema.Damage, OSError) as error:
             # The system's cache may still have the intact log. A node that simply stopped would lose those writes.
-            if not (wal.is_intact_in_cache() and store.file.renew_wal()):
+            if not (is_unreadable(error) and wal.is_intact_in_cache() and store.file.renew_wal()):
                 raise
-            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.file.name, error)
+            finding = error if isinstance(error, schema.Damage) else f"its write-ahead log is unreadable ({error})"
+            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.file.name, finding)
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 

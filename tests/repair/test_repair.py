@@ -28,6 +28,7 @@ from replidict.storage.state.journal import LARGE_KEYS
 from replidict.transport import unix
 from tests.support import serving
 from tests.support.clusters import free_addresses, wait_until
+from tests.support.platforms import needs_linux
 from tests.support.repairs import damage_database, wait_for_voters
 from tests.support.wire import SECRET, Certificates
 
@@ -89,6 +90,12 @@ def trio(tmp_path):
         yield trio
 
 
+def make_unreadable(file):
+    """No process has memory at the address 0, so reading fails as it does on a bad sector."""
+    file.unlink(missing_ok=True)
+    file.symlink_to("/proc/self/mem")
+
+
 @contextmanager
 def writing(d):
     """Keep writing, and fail if a write does."""
@@ -146,6 +153,21 @@ def test_serve_repairs_a_lost_log(tmp_path):
         assert serving.status(urls[2])["keys"] == 1
         wait_until(lambda: all(each["voter"] for each in serving.members(urls[2])), "all members vote")
         assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")
+
+
+@needs_linux("a file that raises EIO")
+def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
+    """An unreadable file of which the node has no need is only reported."""
+    monkeypatch.setattr(steps, "REST", 0)
+    for name in ("mark", f"{FILE_NAME}-wal", FILE_NAME, MEMBER):
+        repairs = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
+        make_unreadable(trio.path / name)
+        with trio.open() as d:
+            assert d["key"] == VALUE
+            wait_for_voters(d)
+            wait_until((trio.path / MEMBER).exists, "the member can repair itself")
+        record = (trio.path / REPAIR).read_text()
+        assert "Input/output error" in record and (record == repairs) is (name == MEMBER)
 
 
 def test_a_damaged_journal_is_repaired(trio):

@@ -494,6 +494,19 @@ def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
             scrub.whole_pass()
 
 
+def test_a_read_error_is_damage(tmp_path, monkeypatch, caplog):
+    """As with a wrong checksum, the log is rewritten from the cache if that has it. Otherwise the node stops."""
+    with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
+        monkeypatch.setattr(WriteAheadLog.verify, "__defaults__", (Mock(side_effect=FAILED),))
+        raised(node, 7).put("k", 1)
+        scrub.whole_pass()
+        wait_until(lambda: "rewritten from memory" in caplog.text, "the node warns")
+        node.put("k", 2)
+        monkeypatch.setattr(WriteAheadLog, "is_intact_in_cache", Mock(side_effect=FAILED))
+        with pytest.raises(DamagedStorageError, match="Input/output error"):
+            scrub.whole_pass()
+
+
 def test_a_damaged_structure_stops_the_node(stopped):
     """All rows can be read, but the next start would refuse the file."""
     with ReplicatedDict(stopped) as d:
