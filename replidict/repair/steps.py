@@ -38,9 +38,9 @@ from replidict.repair.files import (
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
 from replidict.storage.atomic_files import remove, write_atomically
+from replidict.storage.damage import is_unreadable
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState, identity_of
 from replidict.storage.disk_space import spare_reserve
-from replidict.storage.damage import is_unreadable
 from replidict.storage.high_water_mark import read_mark
 from replidict.version import THIS
 

@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import sqlite3
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -27,6 +28,9 @@ too."""
 COMMIT_BYTES = 16 * 1024
 """The overhead of a commit in the write-ahead log, in bytes, not counting keys and values."""
 
+HEADROOM = 512 * 1024
+"""How many bytes of unused pages the database needs so that keys can be deleted without making its file larger."""
+
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """The errors of a disk that is full, rather than failing."""
 
@@ -36,10 +40,12 @@ DAY = 24 * 3600.0
 class DiskSpace:
     """The room that one node has on its disk, and its ballast. Only the node's thread uses this class."""
 
-    def __init__(self, db: sqlite3.Connection, file: Path | None) -> None:
-        """If `file` is None, nothing is measured, and there is always room."""
+    def __init__(self, db: sqlite3.Connection, file: Path | None, descriptor: int | None = None) -> None:
+        """If `file` is None, nothing is measured, and there is always room. `descriptor` is the file opened for
+        writing, which is needed for a tail."""
         self._db = db
         self._file = file
+        self._descriptor = descriptor
         self.room: int | None = None
         """How many bytes of values can still be stored. Negative if part of the reserve is in use, and None if the free
         space is unknown."""
@@ -49,7 +55,10 @@ class DiskSpace:
         use."""
         self.nearly_full = False
         """Whether the disk had so little free space when it was last measured that a write may need the ballast."""
+        self.is_exhausted = False
+        """Whether even the ballast yields no space, so that the node must make do with the files that it has."""
         self._ballast_bytes = 0  # how large the ballast should be
+        self._tail_bytes = 0  # how large the tail should be
         self._is_writing = False
         self._is_released = False
 
@@ -66,6 +75,8 @@ class DiskSpace:
                     free, _ = room(self._db, self._file, log_reusable)
                 left = free - promised
                 self._adjust_ballast(self._file, promised)
+                self._tail_bytes = HEADROOM + MEASURE_EVERY + promised
+                self.hold_tail()
         self.room = left
         available = inf if left is None else left
         self.unmeasured = min(available, MEASURE_EVERY)
@@ -98,6 +109,41 @@ class DiskSpace:
                 if self._is_released:
                     self.hold_ballast()
 
+    def look_again(self) -> None:
+        """Release the ballast if the disk has filled up since it was measured. Call this inside a `writing` block."""
+        if self._file is not None:
+            with _unless_out_of_reach():
+                directory = self._file.parent
+                if shutil.disk_usage(directory).free < self.reserve:
+                    self.nearly_full = True
+                    self._release_ballast()
+                self.is_exhausted = shutil.disk_usage(directory).free < HEADROOM
+
+    def pages_left(self) -> int:
+        """Return how many more pages the file has room for, which is negative if the next checkpoint must extend it."""
+        if self._descriptor is None:
+            return 0
+        pages, _, page_bytes = count_pages(self._db)
+        return os.fstat(self._descriptor).st_size // page_bytes - pages
+
+    def hold_tail(self) -> None:
+        """Allocate the tail, if the node needs one and the disk has room. A checkpoint cuts it off."""
+        if self._descriptor is None or self._file is None or self.nearly_full:
+            return
+        with suppress(OSError):
+            if sys.platform == "linux" and has_reserve_for_others(self._file.parent):
+                pages, _, page_bytes = count_pages(self._db)
+                size = os.fstat(self._descriptor).st_size
+                if (lacking := pages * page_bytes + self._tail_bytes - size) > 0:
+                    os.posix_fallocate(self._descriptor, size, lacking)
+
+    def drop_tail(self) -> None:
+        """Give the tail's space back to the disk. Call this only after a complete checkpoint."""
+        if self._descriptor is not None and self.pages_left() > 0:
+            pages, _, page_bytes = count_pages(self._db)
+            with suppress(OSError):
+                os.ftruncate(self._descriptor, pages * page_bytes)
+
     def hold_ballast(self) -> None:
         """Take back the ballast's space, as far as it is free."""
         self._is_released = False
@@ -117,6 +163,7 @@ class DiskSpace:
         self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
         held = resize_ballast(file.parent, self._ballast_bytes)
         self.nearly_full = free - held < reserve + held
+        self.is_exhausted = free < HEADROOM
 
 
 @contextmanager
@@ -163,6 +210,13 @@ def reserve_of(directory: Path) -> tuple[int, int]:
     The directory's ballast counts as free. Raises `OSError`."""
     disk = shutil.disk_usage(directory)
     return disk.free + ballast_size(directory), min(RESERVE, disk.total // 8)
+
+
+def has_reserve_for_others(directory: Path) -> bool:
+    """Whether the directory's disk keeps blocks for root, as ext4 does, and this process is not root's. Raises
+    `OSError`."""
+    disk = shutil.disk_usage(directory)
+    return disk.used + disk.free < disk.total and sys.platform != "win32" and os.geteuid() != 0
 
 
 def spare_reserve(directory: Path, needed: int = 0) -> None:
@@ -223,6 +277,9 @@ def used_bytes(db: sqlite3.Connection, name: str = "main") -> int:
 # 3. On a full disk, the node releases the ballast just before a write, and takes back what is left right afterwards. A
 #    program that keeps writing would otherwise use up the space.
 # 4. Errors are ignored: without a ballast, a node still works for as long as the disk has room.
+# 5. If root has used the blocks that a disk keeps for it, released space only refills these. So on such a disk, other
+#    users' nodes also allocate a *tail*: zeros after the last page of the database. It has room for what is only in the
+#    write-ahead log, and for `HEADROOM`. The node then reuses its pages, and keeps few log entries.
 
 
 BALLAST = "ballast"

@@ -19,13 +19,27 @@ from pathlib import Path
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url, sqlite_uri
 from replidict.storage import atomic_files, schema
-from replidict.storage.damage import DISK_ADVICE, FAILURES, MEMORY_ADVICE, damaged, describe_error, is_damage, is_unreadable
+from replidict.storage.damage import (
+    DISK_ADVICE,
+    FAILURES,
+    MEMORY_ADVICE,
+    damaged,
+    describe_error,
+    is_damage,
+    is_unreadable,
+)
 from replidict.storage.database import path_of
-from replidict.storage.disk_space import NO_ROOM, DiskSpace, count_pages
+from replidict.storage.disk_space import HEADROOM, NO_ROOM, DiskSpace, count_pages
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles
 from replidict.storage.schema import FileFormat
 from replidict.storage.write_ahead_log import WriteAheadLog
+
+MOVE_FRAMES = 3
+"""Moving a page changes about this many: itself, its parent, and SQLite's map of the pages."""
+
+OTHER_PAGES = 16
+"""A transaction that writes one long row changes at most this many pages besides those of the row's content."""
 
 
 class NodeFile:
@@ -62,7 +76,7 @@ class NodeFile:
         self.wal = wal
         self.mark = wal.mark
         self.open_files = open_files
-        self.space = DiskSpace(self.db, path)
+        self.space = DiskSpace(self.db, path, wal.database_descriptor)
 
     def close(self) -> None:
         """Close the connection and the high-water mark. After a failure, the write-ahead log stays on the disk."""
@@ -136,14 +150,42 @@ class NodeFile:
         if self.wal is None:
             self._wal_due_in = inf
         else:
-            self._wal_due_in = self.wal.after_commit(self.db, self.format.level, has_deleted=has_deleted)
+            self._wal_due_in = self.wal.after_commit(
+                self.db, self.format.level, self.checkpoint, has_deleted=has_deleted
+            )
 
     def checkpoint(self) -> bool:
         """Copy the write-ahead log to the database file, which grows and shrinks only during checkpoints. Returns False
         if a reader or a full disk prevented a complete copy. Raises `StorageError`."""
         self._wal_due_in = 0  # the next commit may have to be recorded in the mark
         with self.writing():
-            return self.wal is None or self.wal.checkpoint(self.db)
+            if self.wal is None:
+                return True
+            self.space.look_again()
+            if self.space.is_exhausted:
+                self._fit_into_file(self.wal.spare_frames())
+            is_complete = self.wal.checkpoint(self.db)
+            self.space.hold_tail()
+            return is_complete
+
+    def _fit_into_file(self, spare_frames: int) -> None:
+        """Prepare a checkpoint on a disk that has no space to give. Remove unused pages if the file is too short for
+        them. If it is longer, turn its tail into unused pages, because the checkpoint would cut it off."""
+        pages_left = self.space.pages_left()
+        _, unused, _ = count_pages(self.db)
+        headroom = HEADROOM // self.page_bytes
+        if (excess := min(-pages_left, unused, spare_frames // MOVE_FRAMES)) > 0:
+            self.db.execute("BEGIN IMMEDIATE")
+            for _ in range(excess):
+                self.db.execute("PRAGMA incremental_vacuum(1)").fetchall()
+        elif (wanted := min(headroom, unused + pages_left - OTHER_PAGES, spare_frames - OTHER_PAGES)) > unused:
+            self.db.execute("BEGIN IMMEDIATE")
+            self.db.execute("INSERT INTO fact VALUES ('headroom', zeroblob(?), 0)", (wanted * self.page_bytes,))
+            self.db.execute("DELETE FROM fact WHERE name = 'headroom'")
+        else:
+            return
+        self.db.execute("COMMIT")
+        self._finish_commit()
 
     def renew_wal(self) -> bool:
         """Copy the write-ahead log to the database, and begin a new one. Returns False if a reader or a full disk

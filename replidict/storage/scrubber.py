@@ -243,7 +243,9 @@ class Scrubber:
             if not (is_unreadable(error) and wal.is_intact_in_cache() and store.file.renew_wal()):
                 raise
             finding = error if isinstance(error, schema.Damage) else f"its write-ahead log is unreadable ({error})"
-            logger.warning("%s: %s on the disk, and was rewritten from memory. Check the disk", store.file.name, finding)
+            logger.warning(
+                "%s: %s on the disk, and was rewritten from memory. Check the disk", store.file.name, finding
+            )
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 

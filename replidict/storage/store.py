@@ -29,7 +29,7 @@ from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
 from replidict.storage import log, schema
-from replidict.storage.disk_space import COMMIT_BYTES
+from replidict.storage.disk_space import COMMIT_BYTES, HEADROOM
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles
 from replidict.storage.member_record import MemberRecord
@@ -154,7 +154,9 @@ class Store:
                 self.flush()
                 # SQLite would run a checkpoint on closing, too. But it would ignore errors, and on a full disk it would
                 # lack the space that the ballast file reserves.
-                self.checkpoint()
+                if self.checkpoint():
+                    with self.file.errors("write"):
+                        self.file.space.drop_tail()
         except StorageError as error:
             logger.warning("%s", error)
         finally:
@@ -341,6 +343,8 @@ class Store:
         """Write a few buffered changes, and compact the log in the same transaction. Then make any edits that didn't
         fit into that transaction, and run a checkpoint if many pages have changed."""
         self.file.space.unmeasured -= COMMIT_BYTES  # this commit uses up some of the room that was last measured
+        if self.file.space.is_exhausted:  # the write-ahead log can't grow
+            self.checkpoint()
         with self.file.writing():
             with self.file.transaction():
                 applied = self.table.write_small_step(self.applied)
@@ -356,6 +360,9 @@ class Store:
         # If the configuration has changed, write it first. Once the state table includes the log entry of the new
         # configuration, a restarted node no longer looks for it in the log.
         self.commit()
+        while self.table.behind and self.file.space.is_exhausted:  # each step frees the pages for the next
+            keep_alive()
+            self._step_table()
         while self.table.behind:
             keep_alive()
             with self.file.writing():
@@ -502,7 +509,8 @@ class Store:
             return True
         room = self.measure(size)
         may_free_some = self.table.behind or self._has_written_since_tidy()
-        if room < size and may_free_some:
+        # If the whole reserve is lacking, tidying would only slow down each delete. The `Shrinker` frees the space.
+        if room < size and may_free_some and not self.file.space.is_exhausted:
             self.tidy(retain_bytes=self.file.space.reserve // 2)
             room = self.measure()
         return size <= room
@@ -557,6 +565,8 @@ class Store:
         `log_retain` entries are kept, or fewer if these take too many bytes. Pass `retain_bytes` if the disk is full:
         it replaces the usual limit of `LOG_RETAIN_BYTES`, and no entries are kept for a `LogKeeper`.
         """
+        if self.file.space.is_exhausted:
+            retain_bytes = HEADROOM // 8
         most_bytes = log.LOG_RETAIN_BYTES if retain_bytes is None else retain_bytes
         excess = self.log.excess(self.log_retain, most_bytes, log.COMPACT_STEP)
         last_in_excess = self.log.start.index + excess

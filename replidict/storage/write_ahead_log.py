@@ -387,8 +387,8 @@ class WriteAheadLog:
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
         with ExitStack() as opened:
             self._database, self._log, self._index = (
-                opened.enter_context(open_closed_in_child(partial(FileIO, f"{file}{ending}")))
-                for ending in ("", "-wal", "-shm")
+                opened.enter_context(open_closed_in_child(partial(FileIO, f"{file}{ending}", mode)))
+                for ending, mode in (("", "r+"), ("-wal", "r"), ("-shm", "r"))
             )
             self.mark: HighWaterMark | None = None
             """The node's high-water mark, or None if commits are not synced."""
@@ -403,6 +403,17 @@ class WriteAheadLog:
         """False after `close`, and in a forked child."""
         return not self._log.closed
 
+    @property
+    def database_descriptor(self) -> int:
+        """The database, opened for writing. Opening and closing it again would drop SQLite's locks."""
+        return self._database.fileno()
+
+    def spare_frames(self) -> int:
+        """Return how many more frames fit into the log's file."""
+        frames, _ = self._committed()
+        capacity = (os.fstat(self._log.fileno()).st_size - HEADER_BYTES) // (FRAME_HEADER_BYTES + self._page_bytes)
+        return capacity - frames
+
     def _committed(self) -> tuple[int, bytes]:
         """Return how many frames are committed, and their salts."""
         return _INDEX_HEADER.unpack(read_at(self._index.fileno(), _INDEX_HEADER.size, 0))
@@ -416,8 +427,10 @@ class WriteAheadLog:
         if FSYNC_STOPS_IN_CACHE and self.mark is not None:
             sync_descriptor(self._log.fileno())
 
-    def after_commit(self, db: sqlite3.Connection, level: int, *, has_deleted: bool) -> int:
-        """Record the log's size and run a checkpoint, if these are due. `level` is the feature level of the file.
+    def after_commit(
+        self, db: sqlite3.Connection, level: int, checkpoint: Callable[[], object], *, has_deleted: bool
+    ) -> int:
+        """Record the log's size and call `checkpoint`, if these are due. `level` is the feature level of the file.
         `has_deleted` says whether the commit may have deleted log entries. Returns how many bytes may be written before
         the next call."""
         frames, _ = self._committed()
@@ -428,7 +441,7 @@ class WriteAheadLog:
             if is_growing or has_deleted or self._is_mark_exact:
                 self._record(db, self.mark)
         if frames >= FRAMES:
-            self.checkpoint(db)
+            checkpoint()
         return 0 if self._is_mark_exact else LOOK_EVERY
 
     @property

@@ -159,7 +159,7 @@ def test_serve_repairs_a_lost_log(tmp_path):
 def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
     """An unreadable file of which the node has no need is only reported."""
     monkeypatch.setattr(steps, "REST", 0)
-    for name in ("mark", f"{FILE_NAME}-wal", FILE_NAME, MEMBER):
+    for name in ("mark", FILE_NAME, MEMBER):
         repairs = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
         make_unreadable(trio.path / name)
         with trio.open() as d:

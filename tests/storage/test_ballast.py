@@ -114,3 +114,30 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         d["large"] = bytes(2_000_000)
         wait_until(lambda: sum(deleted) >= keys * (1 if ttl is None else 2), "all rows are deleted")
         assert max(deleted) <= 5 * PIECE_ROWS < keys / 5
+
+
+@needs_root
+def test_deletes_need_no_new_space_if_root_has_filled_the_disk(tmp_path, monkeypatch):
+    """The ballast's space then goes to root. Some values are only in the write-ahead log, and some only in the log."""
+    disk = tmp_path / "disk"
+    monkeypatch.setattr(disk_space, "has_reserve_for_others", lambda directory: True)
+    release_ballast = disk_space.release_ballast
+
+    def release_to_root(directory):
+        release_ballast(directory)
+        fill(disk)
+
+    with small_disk(disk, "64m"):
+        with ReplicatedDict(disk / "n", timeout=60) as d:
+            for first, count in (0, 2100), (2100, 1500):
+                d.update({number: bytes(800) for number in range(first, first + count)})
+            monkeypatch.setattr(disk_space, "release_ballast", release_to_root)
+            fill_between_writes(disk, d)
+            for number in range(0, 3600, 3):
+                del d[number]
+            assert copy_of(d).store.file.space.is_exhausted
+            monkeypatch.undo()
+            (disk / "other.log").unlink()
+            d["new"] = bytes(1_000_000)
+        with ReplicatedDict(disk / "n") as d:
+            assert len(d) == 2401

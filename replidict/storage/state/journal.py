@@ -26,7 +26,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Generator, Iterable
 from contextlib import closing
-from itertools import accumulate
+from itertools import accumulate, chain, filterfalse
 from typing import NamedTuple
 
 import msgspec
@@ -99,9 +99,9 @@ class Overwrites(msgspec.Struct, array_like=True):
         """Return the new deadline of the key at this position, if it has one."""
         return self.deadlines.get(position)
 
-    def positions(self) -> set[int]:
-        """Return the positions of all keys that are mentioned."""
-        return self.values.keys() | self.deadlines.keys()
+    def positions(self) -> Iterable[int]:
+        """Return the position of each key that is mentioned, once."""
+        return chain(self.values, filterfalse(self.values.__contains__, self.deadlines))
 
     def absorb(self, later: Overwrites) -> None:
         """Add the content of a later record."""
@@ -184,8 +184,8 @@ class _AfterRestart(Overwrites, kw_only=True):
         return self.earlier.deadline_at(position)
 
     @override
-    def positions(self) -> set[int]:
-        return Overwrites.positions(self).union(self.earlier.positions)
+    def positions(self) -> Iterable[int]:
+        return {*Overwrites.positions(self), *self.earlier.positions}
 
 
 _decode = msgspec.msgpack.Decoder(Overwrites).decode
