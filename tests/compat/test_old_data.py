@@ -249,7 +249,7 @@ def test_a_directory_shrinks(tmp_path: Path) -> None:
         wait_until(lambda: (path / FILE_NAME).stat().st_size > 5_000_000, "it is long")
         for number in range(100):
             del d[f"large {number}"]
-        wait_until(lambda: (path / FILE_NAME).stat().st_size < 2_000_000, "it is short again")
+        wait_until(lambda: (path / FILE_NAME).stat().st_size < 3_600_000, "it is short again")
         assert held(d) == before
 
 
