@@ -41,12 +41,8 @@ from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option
 from replidict.options import warn_of_missing_unit as warn_of_missing_unit
-from replidict.runtime.operating_system import CLOCK_TOLERANCE as CLOCK_TOLERANCE
-from replidict.runtime.operating_system import EARLIEST_TIME as EARLIEST_TIME
-from replidict.runtime.operating_system import SCHEDULE_TOLERANCE as SCHEDULE_TOLERANCE
+from replidict.runtime import wall_times as wall_times
 from replidict.runtime.operating_system import SECONDS_MAX as SECONDS_MAX
-from replidict.runtime.operating_system import is_impossible as is_impossible
-from replidict.runtime.operating_system import is_unset as is_unset
 from replidict.runtime.operating_system import path_in_url as path_in_url
 from replidict.runtime.operating_system import signal_self as signal_self
 from replidict.runtime.operating_system import system_timeout as system_timeout

@@ -40,8 +40,8 @@ from replidict.machine.queue_operations import adopt_new
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import is_impossible
 from replidict.runtime.progress import Progress, no_progress, share_of
+from replidict.runtime.wall_times import is_impossible
 from replidict.version import OLDEST
 
 logger = Logger(__name__)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from replidict.archive.files import Files, SegmentFile, SnapshotFile
 from replidict.archive.timeline import SKEW
-from replidict.runtime.operating_system import is_impossible
+from replidict.runtime.wall_times import is_impossible
 
 LONG_PAUSE = 3
 """A busy dict has written its last two snapshots within this many intervals between snapshots."""

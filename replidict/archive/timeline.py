@@ -17,7 +17,7 @@ from math import floor, inf
 from typing import NamedTuple
 
 from replidict.archive.stamps import Stamp
-from replidict.runtime.operating_system import CLOCK_TOLERANCE, EARLIEST_TIME, is_impossible
+from replidict.runtime.wall_times import EARLIEST, TOLERANCE, is_impossible
 
 SKEW = 2.0
 """Times that are out of order by fewer seconds than this don't contradict each other."""
@@ -38,9 +38,9 @@ class Stamped(NamedTuple):
 def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> list[int]:
     """Return the indexes at which a log may have ended at a time, in order. `last` is the index at which it ends now.
     The list is empty if no wrong clock affects that time, so that the stamps can be taken as they are."""
-    if seconds < EARLIEST_TIME:  # whoever asks for such a time means it by a clock that was not set
+    if seconds < EARLIEST:  # whoever asks for such a time means it by a clock that was not set
         return []
-    if seconds > now + CLOCK_TOLERANCE:  # the reader's own clock may be behind
+    if seconds > now + TOLERANCE:  # the reader's own clock may be behind
         now = inf
     marks = list(_with_unadjusted(log))
     possible = [at for at, mark in enumerate(marks) if not is_impossible(mark.stamp.time, now)]
@@ -79,7 +79,7 @@ def _if_ahead(marks: list[Stamped], possible: list[int]) -> set[int]:
     for at in reversed(possible):
         mark = marks[at]
         earliest = min(earliest, mark.stamp.time)
-        if following and following.term == mark.term and mark.stamp.time > following.time_of(mark) + CLOCK_TOLERANCE:
+        if following and following.term == mark.term and mark.stamp.time > following.time_of(mark) + TOLERANCE:
             continue
         if mark.stamp.time < earliest + SKEW:
             trusted.add(at)

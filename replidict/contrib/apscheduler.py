@@ -60,7 +60,7 @@ from replidict import (
     Transaction,
     Watch,
 )
-from replidict.api.for_adapters import EARLIEST_TIME, SCHEDULE_TOLERANCE, Lookup, is_impossible, is_unset
+from replidict.api.for_adapters import Lookup, wall_times
 from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
@@ -310,7 +310,7 @@ class ReplidictJobStore(BaseJobStore):
         except ReplidictError:  # rule 4: `get_due_jobs` will raise it
             return dt.datetime.now(dt.UTC) + RETRY
         latest = dt.datetime.now(dt.UTC) + RETRY_LOST
-        is_clock_unset = time.time() < EARLIEST_TIME  # the scheduler would sleep for decades
+        is_clock_unset = time.time() < wall_times.EARLIEST  # the scheduler would sleep for decades
         return min(at or latest, latest) if self._lost or is_clock_unset else at
 
     @override
@@ -441,7 +441,8 @@ class ReplidictJobStore(BaseJobStore):
         wrong = [
             (key, stored)
             for _, key, stored in found
-            if stored["next_run_time"] and is_impossible(stored.get("stored_at", now), now, SCHEDULE_TOLERANCE)
+            if stored["next_run_time"]
+            and wall_times.is_impossible(stored.get("stored_at", now), now, wall_times.SCHEDULE_TOLERANCE)
         ]
         for key, stored in wrong:
             job = None
@@ -488,7 +489,7 @@ def _corrected(trigger: BaseTrigger, planned: dt.datetime, stored_at: float, now
     """Return the next run time of a job that was stored under a wrong clock. A time that the program has chosen stays:
     no run is put off, unless it is from 1970, and no job that was put off is brought forward."""
     present = dt.datetime.fromtimestamp(now, dt.UTC)
-    if is_unset(planned.timestamp(), now):
+    if wall_times.is_unset(planned.timestamp(), now):
         return trigger.get_next_fire_time(None, present) or planned
     first = trigger.get_next_fire_time(None, dt.datetime.fromtimestamp(stored_at, dt.UTC))
     second = first and trigger.get_next_fire_time(first, first)

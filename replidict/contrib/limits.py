@@ -26,7 +26,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.api.for_adapters import CLOCK_TOLERANCE
+from replidict.api.for_adapters import wall_times
 from replidict.contrib.calls import guarded
 from replidict.contrib.entries import EntriesRead, TimedEntries, before_a_write, ttl_of
 from replidict.contrib.keys import fitted
@@ -64,7 +64,7 @@ def _end(seen: EntriesRead, key: str) -> float:
 
 def _window_time(hits: list[tuple[float, int]], ttl: float | None, expiry: int, now: float) -> float:
     """Return the present time by the clock of a moving window, whose key has `ttl` seconds left (rule 4)."""
-    if not hits or hits[-1][0] <= now + CLOCK_TOLERANCE:
+    if not hits or hits[-1][0] <= now + wall_times.TOLERANCE:
         return now
     return hits[-1][0] + max(expiry - (ttl or 0.0), 0.0)
 

@@ -9,6 +9,14 @@ Rules:
    as short as a lowered interval, so a program also stays busy while its threads keep using most of a processor.
 3. In a busy program, sockets are used without releasing the GIL, and the switch interval is lowered from the first call
    until `LINGER` seconds after the last one.
+4. The interval belongs to the whole process, so it is lowered only from Python's default. A value that the program has
+   set is left alone, even if the program sets it while the interval is lowered.
+5. If nodes ask for different values, the shortest applies. It is restored when the last node that asked for it lets
+   go, and in a forked child.
+
+Code that saves the interval and sets it again later may have saved the lowered value, which then counts as the
+program's own. Nothing changes under gevent, or on a free-threaded build. The default of 1 ms is a compromise: 0.2 ms
+makes calls faster beside threads that only compute, but a threaded web server then serves about a fifth fewer requests.
 """
 
 from __future__ import annotations
@@ -17,10 +25,12 @@ import _thread
 import sys
 from collections import deque
 from math import inf
+from threading import Lock
 from time import process_time, sleep, thread_time
 from types import BuiltinFunctionType
 
-from replidict.runtime import nonblocking, switch_interval
+from replidict.runtime import nonblocking
+from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil import HAS_GIL
 from replidict.runtime.threads import clock
 
@@ -72,7 +82,7 @@ class GilMonitor:
         if self.is_busy and self._lowered is not None:
             self.restore_at = now + LINGER
             self.due = min(self.due, self.restore_at)
-            switch_interval.lower(self, self._lowered)
+            _lower_interval(self, self._lowered)
 
     def tick(self, now: float) -> None:
         """Take a sample and restore the switch interval, if either is due."""
@@ -90,7 +100,7 @@ class GilMonitor:
     def _restore(self) -> None:
         if self.restore_at != inf:
             self.restore_at = inf
-            switch_interval.restore(self)
+            _release_interval(self)
 
     def _sample(self, now: float) -> None:
         others = _time_of_other_threads()
@@ -103,7 +113,7 @@ class GilMonitor:
             sleep(NAP)
             wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
             is_long = wait >= 0.8 * interval
-            self._samples.append((wait, scaled_wait(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
+            self._samples.append((wait, scaled_wait(wait, interval, _unlowered_interval()) if is_long else 0.0))
         self._sampled_at = now
         self._others = others
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
@@ -126,3 +136,57 @@ def scaled_wait(wait: float, interval: float, unlowered: float) -> float:
 def _time_of_other_threads() -> float:
     """Return how much processor time the other threads of this process have used, in seconds."""
     return process_time() - thread_time()
+
+
+# -- the switch interval -----------------------------------------------------------------------------------------------
+#
+# Only the threads of nodes call these functions, so no signal handler can need the lock.
+
+DEFAULT_INTERVAL = 0.005
+"""Python's default switch interval, in seconds."""
+
+_lock = Lock()
+_holders: set[object] = set()
+_lowered: float | None = None
+"""The lowered interval as it was read back, which may differ from what was set. None while it is not lowered."""
+
+
+def _lower_interval(holder: object, seconds: float) -> None:
+    """Lower the interval to `seconds` until `holder` calls `_release_interval`."""
+    global _lowered
+    with _lock:
+        _holders.add(holder)
+        if seconds < sys.getswitchinterval() and _unlowered_interval() == DEFAULT_INTERVAL:
+            sys.setswitchinterval(seconds)
+            _lowered = sys.getswitchinterval()
+
+
+def _release_interval(holder: object) -> None:
+    """Restore the interval, unless another holder still needs it."""
+    with _lock:
+        _holders.discard(holder)
+        if not _holders:
+            _reset_interval()
+
+
+def _unlowered_interval() -> float:
+    """Return the interval that would be in force if no node had lowered it."""
+    current = sys.getswitchinterval()
+    return DEFAULT_INTERVAL if current == _lowered else current
+
+
+def _reset_interval() -> None:
+    global _lowered
+    if sys.getswitchinterval() == _lowered:
+        sys.setswitchinterval(DEFAULT_INTERVAL)
+    _lowered = None
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = Lock()
+    _holders.clear()
+    _reset_interval()
+
+
+in_forked_child(_after_fork)

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from replidict.runtime.operating_system import SCHEDULE_TOLERANCE, is_impossible, is_unset
+from replidict.runtime.wall_times import SCHEDULE_TOLERANCE, is_impossible, is_unset
 from replidict.schedules.due_times import EPOCH, DueTimes
 from replidict.schedules.records import ScheduleRecord
 

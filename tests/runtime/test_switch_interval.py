@@ -13,7 +13,7 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.runtime import gil_monitor
 from replidict.runtime.gil import HAS_GIL
-from replidict.runtime.switch_interval import DEFAULT
+from replidict.runtime.gil_monitor import DEFAULT_INTERVAL
 from replidict.testing import Cluster
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
@@ -28,7 +28,7 @@ def changes(monkeypatch):
     set_interval = sys.setswitchinterval
     monkeypatch.setattr(sys, "setswitchinterval", lambda seconds: (found.append(seconds), set_interval(seconds)))
     yield found
-    set_interval(DEFAULT)
+    set_interval(DEFAULT_INTERVAL)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
     with ReplicatedDict(tmp_path, share=share) as d, computing():
         write_until(d, is_lowered, "the interval is lowered")
         assert d.status().gil_wait > 0
-        wait_until(lambda: sys.getswitchinterval() == DEFAULT, "the interval is restored")
+        wait_until(lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 
 def test_a_linearizable_read_lowers_it():
@@ -98,7 +98,7 @@ def test_it_is_restored_when_the_program_calms_down(d):
     """The writes go on."""
     with computing():
         lower(d)
-    write_until(d, lambda: sys.getswitchinterval() == DEFAULT, "the interval is restored")
+    write_until(d, lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 
 def test_waiting_is_no_call(tmp_path, changes):
@@ -119,7 +119,9 @@ def test_waiting_is_no_call(tmp_path, changes):
             assert changes == [] and not any(wait.done() for wait in waits)
 
 
-@pytest.mark.parametrize(("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT, None), (DEFAULT, 0.01)])
+@pytest.mark.parametrize(
+    ("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT_INTERVAL, None), (DEFAULT_INTERVAL, 0.01)]
+)
 def test_it_is_left_alone(tmp_path, changes, own, option):
     """The program has set its own interval, or the option is off, or it is no shorter than the default."""
     sys.setswitchinterval(own)
@@ -147,7 +149,7 @@ def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
         one.close()
         assert is_lowered()
         other.close()
-        assert sys.getswitchinterval() == DEFAULT
+        assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
 def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
@@ -157,7 +159,7 @@ def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
         for d in (one, other, one):
             lower(d)
         assert is_lowered()
-    assert sys.getswitchinterval() == DEFAULT
+    assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
 def test_an_interval_that_python_would_round_to_0_is_refused():
@@ -167,9 +169,9 @@ def test_an_interval_that_python_would_round_to_0_is_refused():
 
 def test_a_long_native_call_is_not_taken_for_many_turns():
     """Computing threads take longer turns at the default interval, but a native call lasts as long as it does."""
-    assert gil_monitor.scaled_wait(0.0002, 0.0002, DEFAULT) == pytest.approx(DEFAULT)
-    assert gil_monitor.scaled_wait(0.1, DEFAULT, DEFAULT) == 0.1
-    assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT) < 20
+    assert gil_monitor.scaled_wait(0.0002, 0.0002, DEFAULT_INTERVAL) == pytest.approx(DEFAULT_INTERVAL)
+    assert gil_monitor.scaled_wait(0.1, DEFAULT_INTERVAL, DEFAULT_INTERVAL) == 0.1
+    assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT_INTERVAL) < 20
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
@@ -178,7 +180,7 @@ def test_a_forked_child_has_the_default(d, for_ever):
     with computing():
         lower(d)
         if not (child := os.fork()):
-            os._exit(sys.getswitchinterval() != DEFAULT)
+            os._exit(sys.getswitchinterval() != DEFAULT_INTERVAL)
         assert os.waitpid(child, 0)[1] == 0
         assert is_lowered()
 

@@ -41,7 +41,7 @@ from celery.schedules import crontab, solar
 from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.api.for_adapters import CLOCK_TOLERANCE, SCHEDULE_TOLERANCE, is_impossible, signal_self
+from replidict.api.for_adapters import signal_self, wall_times
 from replidict.contrib.celery.site import PREFIX, logger, prefix_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import completed, opener, token_has_ended
@@ -269,8 +269,8 @@ class Scheduler(beat.Scheduler):
             entry.total_run_count = record["total_run_count"]
             if record["schedule"] == self._calendar(entry):
                 last = _last_run(record, now)
-                tolerance = SCHEDULE_TOLERANCE if record["schedule"] else CLOCK_TOLERANCE
-                if is_impossible(last.timestamp(), now.timestamp(), tolerance):
+                tolerance = wall_times.SCHEDULE_TOLERANCE if record["schedule"] else wall_times.TOLERANCE
+                if wall_times.is_impossible(last.timestamp(), now.timestamp(), tolerance):
                     return d.set_if(key, self._corrected(entry, record, now), revision=revision)
                 # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
                 entry.last_run_at = last.astimezone(now.tzinfo) if last.tzinfo and now.tzinfo else last

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from replidict import DictFull, DiskFull
-from replidict.api.for_adapters import is_unset
+from replidict.api.for_adapters import wall_times
 from replidict.contrib.celery.pieces import QueuePieces
 from replidict.contrib.celery.site import Dict, Site, logger
 from replidict.contrib.entries import LONGEST
@@ -57,7 +57,7 @@ def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
     others = {other: deadline for other, deadline in sample if other != name}
     # This machine's clock may be ahead, so it is trusted only as far as the latest renewal by another sender.
     confirmed = min(now, max(others.values(), default=0) - 2 * lifetime)
-    undated = [other for other, deadline in others.items() if is_unset(deadline, now)]
+    undated = [other for other, deadline in others.items() if wall_times.is_unset(deadline, now)]
     expired = [other for other, deadline in others.items() if deadline < confirmed and other not in undated]
     for other in expired[:REMOVED_MAX]:
         QueuePieces(site, d, other).destroy_queue()
