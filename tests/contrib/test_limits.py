@@ -33,6 +33,9 @@ pytestmark = pytest.mark.slow
 
 Dict = ReplicatedDict[str, Any]
 
+PATIENT = 60.0
+"""A timeout for calls that must succeed. Callers of one key take turns, which is slow on a busy machine."""
+
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
 
 
@@ -45,7 +48,7 @@ def test_the_tests_of_limits(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("first", "second"), [(86_400, 0), (0, -86_400), (0, -1.7e9)])
 def test_a_moving_window_outlasts_no_wrong_clock(replidict_dict: Dict, monkeypatch, first, second) -> None:
     """The limit holds, and ends after one window, although the second clock is far behind the first."""
-    storage = ReplidictStorage(d=replidict_dict)
+    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
     let_in = []
     for off in (first, second, second):
         monkeypatch.setattr("replidict.contrib.limits.time", SimpleNamespace(time=lambda off=off: time.time() + off))
@@ -61,11 +64,11 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
     limit = RateLimitItemPerYear(25)
 
     def ask(d: Dict) -> int:
-        limiter = getattr(limits.strategies, strategy)(ReplidictStorage(d=d))
+        limiter = getattr(limits.strategies, strategy)(ReplidictStorage(d=d, timeout=PATIENT))
         return sum(limiter.hit(limit, "alice") for _ in range(15))
 
     async def ask_at_once(d: Dict) -> int:
-        limiter = getattr(limits.aio.strategies, strategy)(AsyncReplidictStorage(d=d))
+        limiter = getattr(limits.aio.strategies, strategy)(AsyncReplidictStorage(d=d, timeout=PATIENT))
         return sum(await asyncio.gather(*(limiter.hit(limit, "alice") for _ in range(15))))
 
     with ThreadPoolExecutor(6) as pool:
@@ -76,7 +79,7 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
 
 def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
     """In moving and sliding windows, a refused request writes nothing to the dict."""
-    storage = ReplidictStorage(d=replidict_dict)
+    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
     for acquire in (storage.acquire_entry, storage.acquire_sliding_window_entry):
         assert acquire("alice", 2, 10**8, 2)
         revision = replidict_dict.revision
@@ -86,14 +89,14 @@ def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
 
 def test_a_moving_window_stays_small(replidict_dict: Dict) -> None:
     """However many requests a moving window lets in, its value has a few hundred entries at most."""
-    storage = ReplidictStorage(d=replidict_dict)
+    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
     assert all(storage.acquire_entry("alice", 1000, 1) for _ in range(500))
     assert len(replidict_dict["limits/moving/alice"]) <= 201
 
 
 def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
     """A fixed window ends in time, even if the dict still shows it, and the next hit begins a new one."""
-    storage: Any = ReplidictStorage(d=replidict_dict)
+    storage: Any = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
     assert [storage.incr("bob", 60, amount) for amount in (0, 2, 0, 1)] == [0, 2, 2, 3]
     assert storage.incr("alice", 0.1, 3) == 3
     time.sleep(0.11)
@@ -103,8 +106,8 @@ def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
 def test_keys_do_not_collide(replidict_dict: Dict) -> None:
     """Storages with different prefixes, different kinds of windows and other keys in the dict don't interfere."""
     replidict_dict["mine"] = 1
-    first = ReplidictStorage(d=replidict_dict)
-    second = ReplidictStorage(d=replidict_dict, prefix="second/")
+    first = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
+    second = ReplidictStorage(d=replidict_dict, prefix="second/", timeout=PATIENT)
     assert (first.incr("a", 60), second.incr("a", 60), first.incr("a", 60)) == (1, 1, 2)
     assert first.acquire_entry("a", 1, 60)
     assert (first.get("a"), first.reset(), first.get("a"), second.get("a")) == (2, 2, 0, 1)
