@@ -40,7 +40,7 @@ from replidict.machine.codec import Codec, FaithfulCodec
 from replidict.options import HAND_OVER_WITHIN, NO_NETWORK, Options
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.failures import AttachOnlyError
-from replidict.remote.admin import RemoteAdmin
+from replidict.remote.admin import GRACE, RemoteAdmin
 from replidict.remote.local_link import LocalLink
 from replidict.remote.remote_runner import RemoteRunner
 from replidict.runtime.cancellation import give_up_if_cancelled, interruptible
@@ -165,7 +165,7 @@ class AttachedRunner(RemoteRunner):
             sock = self._find(PAUSE)
             if sock is not None:
                 with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
-                    body = unix.ask(sock, hello, max(deadline - clock(), PAUSE))
+                    body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
                     if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
                         if not has_asked_to_leave and self._has_other_peers(reply):
                             has_asked_to_leave = True

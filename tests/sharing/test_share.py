@@ -445,6 +445,14 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
             assert third["a"] == 1
 
 
+def test_a_busy_node_has_time_to_answer(tmp_path: Path) -> None:
+    """Even if the timeout is over. Otherwise, the error would claim that the dict is not shared."""
+    with served(tmp_path / "d") as host:
+        copy_of(host).call(partial(time.sleep, 0.2))
+        with opened(tmp_path / "d", timeout=0) as d:
+            assert d.set("a", 1, timeout=60)
+
+
 def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the process that runs the node writes the backup to a file system that the program does not see, the error
     says so."""
