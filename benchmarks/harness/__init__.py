@@ -1,1 +1,1 @@
-"""What runs the benchmarks: the clusters, their processes, and the jobs that those are given."""
+"""What runs the benchmarks: the clusters, their processes and jobs, and the loops that time them."""

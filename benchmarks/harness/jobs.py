@@ -15,7 +15,7 @@ from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
-from benchmarks.measure import mean_microseconds, run_paced, run_threads, summary
+from benchmarks.harness.measure import mean_microseconds, run_paced, run_threads, summary
 from benchmarks.systems.store import Store, Value, open_store
 
 SAMPLE = 4096

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.measure import summary
 from benchmarks.harness.settings import Measured, Settings, latency
-from benchmarks.measure import summary
 from benchmarks.reports.results import Note, Row
 
 HAND_OVER = "handover to another node"

@@ -24,9 +24,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
+from benchmarks.harness.measure import run_threads
 from benchmarks.harness.processes import ROOT, Program, wait_until
 from benchmarks.harness.settings import Measured, Settings, complaints
-from benchmarks.measure import run_threads
 from benchmarks.reports.results import Caveat, Note, Row
 from replidict.testing.cluster import free_addresses
 

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from benchmarks.harness.measure import run_threads
 from benchmarks.harness.processes import ROOT, Program, cpu_seconds
-from benchmarks.measure import run_threads
 
 NUMBER_BYTES = 16
 MESSAGE_BYTES = 180

@@ -17,9 +17,9 @@ import pytest
 
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main
 from benchmarks.harness.clusters import cluster
+from benchmarks.harness.measure import percentile, run_threads
 from benchmarks.harness.processes import Child, Failed
 from benchmarks.harness.settings import complaints
-from benchmarks.measure import percentile, run_threads
 from benchmarks.reports import page
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
 from benchmarks.reports.terminal import plain
