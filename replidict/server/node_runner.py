@@ -318,7 +318,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
         if self.node.is_founder_alone:
             raise founded_alone(self.path, self.address)
         logger.warning(
-            "%s: peers= differ from the members that %s knows: %s; these count",
+            "%s: peers= differs from the members stored in %s, so it is ignored. The members are %s",
             self.address, self.path, ", ".join(sorted(members.all)),
         )  # fmt: skip
 

@@ -259,7 +259,7 @@ def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFi
         before = nodes[0].status()
     with ReplicatedDict[Any, Any](tmp_path / "n0", address=before.address, peers=free_addresses(1)) as d:
         assert d.status().peers == before.peers
-    assert "peers= differ" in caplog.text
+    assert "so it is ignored" in caplog.text
 
 
 def test_other_founders_are_another_cluster() -> None:
