@@ -19,7 +19,6 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import takewhile
 from typing import TypeAlias, TypeVar
 
 from typing_extensions import override
@@ -28,7 +27,7 @@ from replidict.archive import value_file
 from replidict.archive.files import Owner, SnapshotFile, local_time
 from replidict.archive.sources import BEGINNING, Contents, identity_in, open_source
 from replidict.archive.stamps import Stamp, stamp_of
-from replidict.archive.timeline import Stamped, ends_at
+from replidict.archive.timeline import Stamped, ends_at, segments_around
 from replidict.errors import HistoryLost, StorageError, brief, counted, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.access.guard import TokenGuard
@@ -41,7 +40,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, share_of
-from replidict.runtime.wall_times import is_impossible
+from replidict.runtime.wall_times import TOLERANCE, is_impossible
 from replidict.version import OLDEST
 
 logger = Logger(__name__)
@@ -101,11 +100,13 @@ class Replay(StateMachine):
         self.stamp: Stamp | None = None
         """The stamp that belongs to the entry that was applied last, if it is known."""
         self._now = time.time()
-        self._latest: float = 0 if is_impossible(base.time, self._now) else base.time  # that `epoch` was taken from
+        self._latest: float = 0 if is_impossible(base.time, self._now) else base.time  # the latest trusted time
         self.epoch = (self._latest or self._now) - self.coordination.clock.now / 1000
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
         self.ambiguity: HistoryLost | None = None
         """Names the revisions to choose from, if the time that was asked for may also mean another state (rule 5)."""
+        self.highest_revision = 0
+        """The highest revision that the names of the archive's snapshots show, also after this state."""
         self._base = base
         self._values = value_file.ValueFile()
         self.rose_at: int | None = None
@@ -213,8 +214,8 @@ class Replay(StateMachine):
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp = stamp
             # By a clock that was behind, keys would seem to have expired, and a revert would not bring them back.
-            if stamp.time >= self._latest and not is_impossible(stamp.time, self._now):
-                self._latest = stamp.time
+            if stamp.time >= self._latest - TOLERANCE and not is_impossible(stamp.time, self._now):
+                self._latest = max(self._latest, stamp.time)
                 self.epoch = stamp.time - stamp.cluster_ms / 1000
         before = self._revision
         level = self.level
@@ -261,6 +262,12 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
     """Return the state at a revision, at a time, or at the end. Raises `HistoryLost` or `StorageError`."""
     if isinstance(when, dt.datetime) and when.timestamp() > max(time.time(), source.written) + 60:
         logger.warning("%s is in the future, so the latest state of %s is used. Check its time zone", when, source.name)
+    replay = _state_in_any_part(source, when, codec, progress)
+    replay.highest_revision = max((file.revision for file in source.snapshots), default=0)
+    return replay
+
+
+def _state_in_any_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
     try:
         return _state_in_part(source, when, codec, progress)
     except HistoryLost:
@@ -399,15 +406,11 @@ def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
 
 
 def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
-    """Return the stamps from the latest ones before a time to the end, because any later one may show that the clock
-    was wrong. Damaged segments are left out, so that they don't keep anyone from an earlier state."""
-    earlier = list(takewhile(lambda file: file.time <= seconds, source.segments))
-    latest = max(reversed(earlier), key=lambda file: file.time, default=None)
-    after = 0 if latest is None else latest.first - 1
+    """Return the stamps that show what a time means. Damaged segments are left out, so that they don't keep anyone
+    from an earlier state."""
+    after = 0
     found: list[Stamped] = []
-    for file in sorted(source.segments, key=lambda file: (file.first, -file.last)):
-        if file.last <= after or not file.time:
-            continue
+    for file in segments_around(source.segments, seconds, time.time()):
         try:
             entries = source.read(file)[max(after + 1 - file.first, 0) :]
         except StorageError as error:

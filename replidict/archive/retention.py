@@ -4,8 +4,8 @@ Rules:
 
 1. A snapshot is no older than the files before it. If its time says otherwise, or comes from a clock that was not set,
    it counts as being as old as the next file whose time is in order. Times in the future are ignored.
-2. The storage's own clock must agree. But a folder has the member's clock, and a clock that has jumped ahead looks like
-   a long pause in the writes. So a long pause counts only once two snapshots have been written after it.
+2. A clock that has jumped ahead looks like a pause in the writes, and a folder has no other clock than the member's.
+   So the longest pause between two files after a snapshot doesn't count towards its age.
 """
 
 from __future__ import annotations
@@ -14,13 +14,24 @@ from replidict.archive.files import Files, SegmentFile, SnapshotFile
 from replidict.archive.timeline import SKEW
 from replidict.runtime.wall_times import is_impossible
 
-LONG_PAUSE = 3
-"""A busy dict has written its last two snapshots within this many intervals between snapshots."""
-
 
 def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
-    """Return the snapshots that were complete at least this many seconds ago, oldest first (rule 1)."""
+    """Return the snapshots that were complete at least this many seconds ago, oldest first."""
     old: list[SnapshotFile] = []
+    pause = 0
+    following: int | None = None
+    for time, snapshots in reversed(_dated(files, now)):
+        if following is not None:
+            pause = max(pause, following - time)
+        following = time
+        if time + 1 + pause <= now - seconds:
+            old[:0] = snapshots
+    return old
+
+
+def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
+    """Return the times of the files that are in order, each with the snapshots that count as that old (rule 1)."""
+    dated: list[tuple[int, list[SnapshotFile]]] = []
     undated: list[SnapshotFile] = []
     latest = 0
     both: list[SegmentFile | SnapshotFile] = [*files.segments, *files.snapshots]
@@ -30,15 +41,6 @@ def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
         if is_impossible(file.time, now) or file.time <= latest - SKEW:
             continue
         latest = max(latest, file.time)
-        if file.time + 1 <= now - seconds:
-            old += undated
+        dated.append((latest, undated))
         undated = []
-    return old
-
-
-def confirmed_time(latest: float | None, earlier: float | None, interval: float) -> float | None:
-    """Return the time that the storage's clock has surely reached (rule 2), or None if it has no clock. It showed
-    `latest` at the last upload, and `earlier` at the last snapshot but one. `interval` is that between snapshots."""
-    if latest is None or earlier is None or latest - earlier <= LONG_PAUSE * interval:
-        return latest
-    return earlier
+    return dated

@@ -6,21 +6,29 @@ Rules:
 2. If the clock was set back, then either it was ahead before, or it was behind afterwards. The log can't tell which, so
    it is read both ways. Each reading distrusts the stamps that contradict it.
 3. A distrusted stamp is dated by the trusted ones around it, and by the cluster's clock. That is exact within a term.
-   Between two terms, the cluster's clock may have stood still, so it only gives bounds.
+   Between two terms, the cluster's clock may have stood still, so it only gives bounds. A stamp that misses them
+   by no more than clocks ordinarily differ is taken to be that close to the truth.
 4. A time is ambiguous if the readings or the bounds disagree about which writes came before it.
+5. Any later stamp may show that a clock was wrong, but a long log is too costly to read. So it is read only a little
+   beyond the time, and beyond the last segment whose name shows a wrong clock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from math import floor, inf
 from typing import NamedTuple
 
+from replidict.archive.files import SegmentFile
 from replidict.archive.stamps import Stamp
 from replidict.runtime.wall_times import EARLIEST, TOLERANCE, is_impossible
 
 SKEW = 2.0
 """Times that are out of order by fewer seconds than this don't contradict each other."""
+
+LOOK_AHEAD = 32
+"""How many more segments are read (rule 5). A name has only the latest time in its segment, so it can hide a jump."""
 
 
 class Stamped(NamedTuple):
@@ -33,6 +41,23 @@ class Stamped(NamedTuple):
     def time_of(self, other: Stamped) -> float:
         """Return when another entry was appended, by this one's time and the cluster's clock."""
         return self.stamp.time + (other.stamp.cluster_ms - self.stamp.cluster_ms) / 1000
+
+
+def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> list[SegmentFile]:
+    """Return the segments whose stamps `ends_at` needs for a time, in order (rule 5). They may overlap."""
+    stamped: list[SegmentFile] = []
+    for file in sorted(segments, key=lambda file: (file.first, -file.last)):
+        if file.time and not (stamped and file.last <= stamped[-1].last):
+            stamped.append(file)
+    earlier = list(takewhile(lambda file: file.time <= seconds, stamped))
+    first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
+    last = first
+    latest = 0
+    for at, file in enumerate(stamped):
+        latest = max(latest, file.time)
+        if file.time <= seconds + TOLERANCE or file.time < latest - TOLERANCE or is_impossible(file.time, now):
+            last = at
+    return stamped[first : last + 1 + LOOK_AHEAD]
 
 
 def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> list[int]:
@@ -115,6 +140,10 @@ def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tup
             earliest = latest
         elif before is not None and before.term == mark.term:
             latest = earliest
+        elif 0 <= earliest - mark.stamp.time <= TOLERANCE:
+            latest = min(latest, mark.stamp.time + TOLERANCE)
+        elif 0 <= mark.stamp.time - latest <= TOLERANCE:
+            earliest = max(earliest, mark.stamp.time - TOLERANCE)
         yield min(earliest, latest), latest
 
 

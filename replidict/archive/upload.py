@@ -43,7 +43,7 @@ from replidict.archive.files import (
 )
 from replidict.archive.parts import ID_LENGTH, Part, PartContent, parts_of
 from replidict.archive.places import UNFINISHED, ArchivePlace
-from replidict.archive.retention import confirmed_time, older_than
+from replidict.archive.retention import older_than
 from replidict.errors import ClosedError, ReplidictError, StorageError
 from replidict.options import MiB, Options
 from replidict.protocol.peer_messages import Entry
@@ -497,15 +497,11 @@ class Uploader:
     def _oldest_needed(self, part: ArchivePlace) -> int:
         """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
         retain = self._options.archive_retain
-        snapshots = self._files.snapshots
         old = [file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)]
         if not old:
             return 0
         with self._request():
             latest = part.written_at(_names_at(self._files, self._files.end)[-1])
-        with self._request():
-            earlier = part.written_at(snapshots[-2:][0].name)
-        latest = confirmed_time(latest, earlier, self._options.archive_interval + 1 + self._every(SNAPSHOT_EVERY))
         for file in reversed(old):
             with self._request():
                 written = part.written_at(file.name)

@@ -244,18 +244,19 @@ def test_a_wrong_clock_neither_shortens_the_archive_nor_lets_it_grow(archive, no
         assert min(hour, 8) <= len(restorable(archive, node)) <= 13, hour
 
 
+@pytest.mark.parametrize("hours", [[10], range(10, 16)], ids=["once", "for several snapshots"])
 @pytest.mark.parametrize("wrong_by", [-1.8e9, -100 * HOUR, 100 * HOUR, 10_000 * HOUR])
-def test_a_wrong_clock_does_not_shorten_an_archive_that_shares_it(archive, node, wrong_by):
-    """For one upload, the stamps, the names and the times of the files are all wrong, as in a local folder."""
+def test_a_wrong_clock_does_not_shorten_an_archive_that_shares_it(archive, node, wrong_by, hours):
+    """For a while, the stamps, the names and the times of the files are all wrong, as in a local folder."""
     archive.shared.now = lambda: node.time
     for hour in range(1, 31):
-        off = wrong_by * (hour == 10)
+        off = wrong_by * (hour in hours)
         node.time += off
         uploader = node.uploader(archive, archive_retain=8 * HOUR)
         uploader.upload(node.write(seconds=HOUR))
         uploader.tidy()
         node.time -= off
-        assert min(hour, 8) <= len(restorable(archive, node)) <= 14, hour
+        assert min(hour, 8) <= len(restorable(archive, node)) <= 13 + len(hours), hour
 
 
 def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monkeypatch, caplog):

@@ -3,9 +3,9 @@
 import pytest
 
 from replidict.archive.files import Files, SegmentFile, SnapshotFile
-from replidict.archive.retention import confirmed_time, older_than
+from replidict.archive.retention import older_than
 from replidict.archive.stamps import Stamp
-from replidict.archive.timeline import Stamped, ends_at
+from replidict.archive.timeline import LOOK_AHEAD, Stamped, ends_at, segments_around
 
 START = 1_800_000_000
 UNSET = -START
@@ -42,6 +42,8 @@ TIMES = {
     "in the future to the end": (log_of([(100, 0)], [(200, FUTURE), (300, FUTURE)]), {50: AS_STAMPED, 250: [1, 3]}),
     "ahead before a pause": (log_of([(100, 0)], [(200, 7200), (20_000, 0)]), {3600: [1, 2]}),
     "a second behind": (log_of([(100, 0)], [(100.5, -1), (200, -1)]), {99.7: AS_STAMPED, 150: AS_STAMPED}),
+    "seconds behind, then idle": (log_of([(100, 0)], [(101, -5)], [(9000, 0)]), {98: [0, 2], 5000: AS_STAMPED}),
+    "idle, then seconds ahead": (log_of([(100, 0)], [(9000, 5)], [(9001, 0)]), {5000: AS_STAMPED, 9003: [1, 3]}),
     "within the second of a write": (with_a_start_that_is_off_by(FUTURE), {400.5: [3]}),
 }
 
@@ -58,21 +60,30 @@ def test_a_reader_whose_clock_is_behind_takes_the_stamps_as_they_are(now):
     assert ends_at(with_a_start_that_is_off_by(0), START + 250, now, 5) == AS_STAMPED
 
 
+@pytest.mark.parametrize(("off", "last"), [(0, 10), (-5, 10), (-7200, 500), (UNSET, 500)])
+def test_a_long_log_is_read_only_as_far_as_a_wrong_clock_shows(off, last):
+    """There is a segment every 100 s, and the clock was off for number 500."""
+    segments = [SegmentFile("", at, at, START + 100 * at + off * (at == 500)) for at in range(1, 900)]
+    assert segments_around(segments, START + 1010, START + NOW) == segments[9 : last + LOOK_AHEAD]
+
+
 AGES = {
-    "right": ([100, 200, 900], [1, 2]),
-    "in 1970, lately": ([100, 800, UNSET, 900], [1]),
-    "in 1970, after a pause": ([100, UNSET, 900], [1]),
-    "in 1970, long ago": ([100, UNSET, 200, 900], [1, 2, 3]),
+    "right": ([100, 200, 300, 400, 500, 600], [1, 2, 3]),
+    "in 1970, lately": ([100, 200, 300, 400, UNSET, 500], [1, 2, 3]),
+    "in 1970, after a pause": ([100, UNSET, 450, 550], [1]),
+    "in 1970, long ago": ([100, UNSET, 200, 300], [1, 2, 3, 4]),
     "in 1970 from the start": ([UNSET, UNSET, 900], []),
-    "behind": ([100, 800, 300, 900], [1]),
-    "in the future": ([100, FUTURE, 200, 900], [1, 2, 3]),
-    "ahead": ([100, 800, 200, 300], [1]),
+    "behind": ([100, 300, 500, 50, 700], [1]),
+    "in the future": ([100, FUTURE, 200, 400], [1, 2, 3, 4]),
+    "ahead": ([100, 450, 200, 300, 550], [1]),
+    "ahead ever since a jump": ([100, 110, 120, 900, 910, 920, 930], []),
+    "long after a pause": ([-9000, 100, 110], [1, 2, 3]),
 }
 
 
 @pytest.mark.parametrize(("times", "expected"), AGES.values(), ids=AGES)
 def test_which_snapshots_are_old(times, expected):
-    """Here, it is 1000, and those from before 500 are old."""
+    """Here, it is 1000, and those from before 500 are old. The longest pause after each doesn't count."""
     snapshots = [SnapshotFile("", index, index, START + at) for index, at in enumerate(times, 1)]
     assert [file.index for file in older_than(Files(snapshots, []), 500, START + 1000)] == expected
 
@@ -81,10 +92,4 @@ def test_snapshots_get_old_if_the_uploader_is_always_behind_the_leader():
     """Each one is dated by the segment after it."""
     segments = [SegmentFile("", index, index, START + 200 * index) for index in (1, 2, 3)]
     snapshots = [SnapshotFile("", file.last, 0, file.time - 50) for file in segments]
-    assert older_than(Files(snapshots, segments), 500, START + 1000) == snapshots[:1]
-
-
-@pytest.mark.parametrize(("latest", "expected"), [(120, 120), (FUTURE, 100), (UNSET, UNSET), (None, None)])
-def test_a_jump_of_the_storage_clock_does_not_count_yet(latest, expected):
-    """The last snapshot but one was written at 100."""
-    assert confirmed_time(latest, 100, 10) == expected
+    assert older_than(Files(snapshots, segments), 500, START + 1200) == snapshots[:2]
