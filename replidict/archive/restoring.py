@@ -54,7 +54,7 @@ def restore(
     snapshot.refuse_a_node(path)
     state = reading(location, partial(_best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
     state.refuse_if_ambiguous()
-    snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)))
+    snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
     state.discard()
     return Restored(state.source.name, state.describe())
 

@@ -305,6 +305,11 @@ class _NodeContents(Contents):
         """Return the files that can be used without the database."""
         histories = sorted(self._path.glob(f"{HISTORY}/*"), key=lambda each: each.stat().st_mtime)
         newest = histories[-1].name if histories else ""
+        if len(histories) > 1:  # a wrong clock, or copying the directory, may have changed their order
+            logger.warning(
+                "%s has the histories of several nodes, and %s is read, because it seems to be the latest. To read "
+                "another one, move this one away", self._path, histories[-1],
+            )  # fmt: skip
         found = automatic_snapshots(self._path)
         snapshots = [each for each, node_id in found if len(histories) <= 1 or node_id == newest]
         return Files(snapshots, self._segments(newest))

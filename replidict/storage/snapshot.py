@@ -312,8 +312,9 @@ def restore(backup: Path, path: Path, address: str, progress: Progress = no_prog
     return held.revision
 
 
-def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied]) -> None:
-    """Like `restore`, for the state that `write_rows` writes to the tables `state` and `kept`, and then describes."""
+def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], used: int = 0) -> None:
+    """Like `restore`, for the state that `write_rows` writes to the tables `state` and `kept`, and then describes.
+    Revisions and lock tokens begin above `used`, which may come from a restore under a clock that was ahead."""
     refuse_a_node(path)
     node_id = uuid.uuid4().hex
     members = schema.Members(0, [address], [], {address: node_id})
@@ -326,9 +327,9 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
         _stop_draining(db)
         for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
             file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
-        revision = schema.later_number(applied.revision)
+        revision = schema.later_number(max(applied.revision, used))
         applied = msgspec.structs.replace(
-            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db)
+            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db, used)
         )
         put_metadata(db, {
             "applied": applied,
@@ -365,12 +366,12 @@ def _stop_draining(db: sqlite3.Connection) -> None:
             )
 
 
-def _skip_numbers(db: sqlite3.Connection) -> int:
+def _skip_numbers(db: sqlite3.Connection, used: int) -> int:
     """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns the new number of
     rows in `kept`."""
     system_rows = dict(read_system_rows(db, read_journal(db)))
     token = msgspec.msgpack.decode(system_rows["token"], type=int) if "token" in system_rows else 0
-    changed = {"token": msgspec.msgpack.encode(schema.later_number(token))}
+    changed = {"token": msgspec.msgpack.encode(schema.later_number(max(token, used)))}
     for name, data in system_rows.items():
         if name.startswith("series:"):
             changed[name] = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())

@@ -239,6 +239,17 @@ def test_a_clock_that_was_behind_lets_no_key_expire_in_a_revert(d, behind):
     assert 3000 < d.ttl("session") <= 3601
 
 
+def test_a_choice_among_the_histories_of_several_nodes_is_named(d, tmp_path, caplog):
+    """Without the database, only the times of their folders say which one is the latest."""
+    write_at(d, *((seconds, seconds) for seconds in range(20)))
+    history = runner_of(d).path / "history"
+    wait_until(lambda: any(history.glob("*/*.log")), "a segment is written")
+    d.close()
+    for name in ("one", "other"):
+        shutil.copytree(next(history.iterdir()), tmp_path / "left" / "history" / name)
+    assert "k" in Archive(tmp_path / "left").at() and "the histories of several nodes" in caplog.text
+
+
 def test_no_times_below_level_5(tmp_path):
     """A directory that 0.4.0 has left gives its latest state without being opened, but none at an earlier time."""
     with tarfile.open(OLD / "closed.tar.gz") as tar:

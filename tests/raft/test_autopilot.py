@@ -129,6 +129,15 @@ def test_a_vote_moves_only_to_a_standby_that_has_been_healthy_for_replace_after(
     assert settled(one_voter_and("n1:1"), {LEADER: Observation(up_to_date=True), "n1:1": preferred}).voters == {voter}
 
 
+@pytest.mark.parametrize(("demoted_at", "voter"), [(-100, LEADER), (5, LEADER), (86_400, "n1:1")])
+def test_a_standby_waits_longer_after_demotions_unless_they_are_from_the_future(demoted_at, voter):
+    members = one_voter_and("n1:1")
+    changes = [MemberChange(1, demoted_at, "demoted", "n1:1", "")] * 2
+    members = replace(members, autopilot=msgspec.structs.replace(members.autopilot, changes=changes))
+    preferred = Observation(up_to_date=True, health=Health(True, 61), place=Place(priority=2))
+    assert settled(members, {LEADER: Observation(up_to_date=True), "n1:1": preferred}).voters == {voter}
+
+
 def test_a_bare_majority_is_not_made_to_depend_on_a_standby():
     """Three of five voters exist, and one of them is down. With a fourth, three would have to answer."""
     members = one_voter_and("n1:1", "n2:1", "n3:1", voter_count=5)

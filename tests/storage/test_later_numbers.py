@@ -3,6 +3,7 @@
 import time
 
 from replidict import ReplicatedDict
+from replidict.storage import schema
 from replidict.storage.schema import NUMBERS_PER_SECOND, later_number
 
 
@@ -22,6 +23,25 @@ def test_restores_in_quick_succession(tmp_path):
                     revisions.append(d.set("key", name))
                     tokens.append(held.token)
     assert revisions == sorted(set(revisions)) and tokens == sorted(set(tokens))
+
+
+def test_a_second_restore_after_one_under_a_clock_that_was_ahead(tmp_path, monkeypatch):
+    """It goes back to before the first one, but the archive shows which numbers have been used since."""
+    archive = tmp_path / "archive"
+    numbers = []
+
+    def use(name):
+        with ReplicatedDict(tmp_path / name, archive=archive) as d, d.lock("billing") as held:
+            numbers.append((d.set("key", name), held.token))
+
+    use("original")
+    with monkeypatch.context() as patched:
+        patched.setattr(schema, "_number_of_now", lambda: int(time.time() + 10**8) * NUMBERS_PER_SECOND)
+        ReplicatedDict.restore(archive, tmp_path / "first")
+    use("first")
+    ReplicatedDict.restore(archive, tmp_path / "second", at=numbers[0][0])
+    use("second")
+    assert all(first < second for first, second in zip(numbers[1], numbers[2], strict=True))
 
 
 def test_a_backup_of_a_dict_that_was_just_restored(monkeypatch):

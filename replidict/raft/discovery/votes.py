@@ -25,6 +25,7 @@ from typing import NamedTuple
 from replidict.autopilot_state import Action
 from replidict.raft.configurations import MemberSet
 from replidict.raft.peer import DEFAULT_PRIORITY, Health
+from replidict.runtime.wall_times import TOLERANCE
 
 STABLE_MAX = 10.0
 """A member's trouble ends when it has been well for this many seconds, or for a quarter of `replace_after` if that is
@@ -361,7 +362,8 @@ class Votes:
     def _recent_demotions(self, address: str) -> int:
         """Return how often a member has recently lost its vote."""
         since = self._now - RECENT * self._replace_after
-        recent = [change for change in self._members.changes if change.address == address and change.at > since]
+        until = self._now + TOLERANCE  # a change from a clock that was ahead must not stay recent
+        recent = [each for each in self._members.changes if each.address == address and since < each.at <= until]
         return sum(change.action == "demoted" for change in recent)
 
     def _promote(self, address: str, cause: str) -> Decision:
