@@ -42,6 +42,7 @@ FILES = (
 
 _REVOKED = "@revoked"
 _AUTHORITY = "@cert-authority"
+_CERTIFICATE = "-cert-v01@openssh.com"
 
 _unsaved: dict[str, paramiko.PKey] = {}
 """The keys that could not be written to `known_hosts`, by host. They count until this process ends."""
@@ -63,17 +64,22 @@ class HostLine(NamedTuple):
         if self.hosts.startswith("|1|"):
             with suppress(ValueError, AssertionError):  # paramiko asserts the length of the salt
                 return bool(paramiko.HostKeys.hash_host(name, self.hosts) == self.hosts)
-        patterns = self.hosts.lower().replace("[", "[[]").split(",")  # only * and ? are special
-        matching = [each for each in patterns if fnmatchcase(name, each.removeprefix("!"))]
+        matching = [each for each in self.hosts.split(",") if _matches(name, each.removeprefix("!"))]
         return bool(matching) and not any(each.startswith("!") for each in matching)
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Whether a name in lower case fits a pattern, in which only * and ? are special."""
+    return fnmatchcase(name, pattern.lower().replace("[", "[[]"))
 
 
 def _read_lines() -> Iterator[HostLine]:
     for name in FILES:
         file = Path(os.path.expanduser(os.path.expandvars(name)))
-        text = ""
+        data = b""
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
-            text = file.read_text("utf-8-sig", "replace") if file.is_absolute() else ""
+            data = file.read_bytes() if file.is_absolute() else b""
+        text = data.replace(b"\0", b"").decode("utf-8-sig", "ignore")  # also reads the UTF-16 that PowerShell writes
         for number, line in enumerate(text.split("\n"), 1):
             fields = line.split()
             if fields and not fields[0].startswith("#"):
@@ -89,31 +95,37 @@ def _normalized(host: str) -> str:
     return host.lower()
 
 
+def _name_of(host: str, port: int) -> str:
+    return host if port == 22 else f"[{host}]:{port}"
+
+
 class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # paramiko has no types
     """Decides whether to trust one server. Its client must have no host keys, so that paramiko always asks."""
 
     def __init__(self, host: str, port: int, if_unknown: paramiko.MissingHostKeyPolicy | None) -> None:
         """By default, an unknown server is trusted, and added to `~/.ssh/known_hosts`. Raises `OSError`."""
         self._host = _normalized(host)
-        self._name = self._host if port == 22 else f"[{self._host}]:{port}"
+        self._name = _name_of(self._host, port)
         self._if_unknown = None if isinstance(if_unknown, paramiko.AutoAddPolicy) else if_unknown
-        lines = [line for line in _read_lines() if line.names(self._name) or line.names(self._host)]
+        names = {self._name, _name_of(host.lower(), port)}  # earlier releases saved an address as the URL spelt it
+        lines = [line for line in _read_lines() if any(map(line.names, {*names, self._host}))]
         self._revoked = {line.key: line for line in lines if line.marker == _REVOKED}
         listed = [line for line in lines if line.marker != _REVOKED]
-        self._own = [line for line in listed if line.names(self._name)]
+        self._own = [line for line in listed if any(map(line.names, names))]
         self._vouching = self._own or listed  # rule 3
 
     def transport(self, *arguments: Any, **named: Any) -> paramiko.Transport:
-        """Return a transport that asks a server with several keys for one that can be checked."""
+        """Return a transport that asks a server with several keys for one that can be checked. The types of listed keys
+        come first, because a certificate for another key may be invalid."""
         transport = paramiko.Transport(*arguments, **named)
         options = transport.get_security_options()
         known = {line.key_type for line in self._vouching if not line.marker}
         if "ssh-rsa" in known:
             known |= {"rsa-sha2-512", "rsa-sha2-256"}
-        types = sorted(options.key_types, key=lambda each: each not in known)
+        types = [*options.key_types]
         if any(line.marker == _AUTHORITY for line in self._vouching):
-            types = [f"{each}-cert-v01@openssh.com" for each in types] + types
-        options.key_types = types
+            types = [each + _CERTIFICATE for each in types] + types
+        options.key_types = sorted(types, key=lambda each: each.removesuffix(_CERTIFICATE) not in known)
         return transport
 
     def missing_host_key(self, client: paramiko.SSHClient, hostname: str, key: paramiko.PKey) -> None:
@@ -160,10 +172,11 @@ def _authority_of(key: paramiko.PKey, host: str) -> str | None:
         certificate.verify_cert_signature()
     except (ValueError, InvalidSignature, UnsupportedAlgorithm):
         return None
+    principals = [each.decode(errors="replace") for each in certificate.valid_principals]
     is_valid = (
         certificate.type is serialization.SSHCertificateType.HOST
         and certificate.valid_after <= time.time() < certificate.valid_before
-        and (not certificate.valid_principals or host.encode() in certificate.valid_principals)
+        and (not principals or any(_matches(host, each) for each in principals))
         and not certificate.critical_options
     )
     signer = certificate.signature_key().public_bytes(

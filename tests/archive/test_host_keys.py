@@ -34,14 +34,14 @@ def known_hosts(tmp_path, monkeypatch):
     return tmp_path / ".ssh" / "known_hosts"
 
 
-def outcome(file, lines, keys=(KEY,), host="127.0.0.1"):
+def outcome(file, lines, keys=(KEY,), host="127.0.0.1", encoding="utf-8"):
     """Connect to a new server. Returns "known", "new", or the error of a refusal that came before any login."""
     with sftp_server(file.parent, keys=keys) as (url, sessions):
         port = urlsplit(url).port
         name = f"[127.0.0.1]:{port}"
         words = {"key": KEY, "second": SECOND, "other": OTHER, "authority": AUTHORITY}
         text = lines.format(name=name, port=port, **{word: public(key) for word, key in words.items()})
-        file.write_text(text)
+        file.write_text(text, encoding)
         try:
             place_at(url.replace("127.0.0.1", host)).folders()
         except OSError as error:
@@ -102,10 +102,16 @@ def test_a_server_must_have_a_key_that_is_listed_for_it(known_hosts, lines, expe
     assert expected in outcome(known_hosts, lines)
 
 
-@pytest.mark.parametrize(("host", "listed"), [("LocalHost", "localhost"), ("127.1", "127.0.0.1")])
+@pytest.mark.parametrize(("host", "listed"), [("LocalHost", "localhost"), ("127.1", "127.0.0.1"), ("127.1", "127.1")])
 def test_the_spelling_of_a_host_does_not_matter(known_hosts, host, listed):
-    """ssh, too, looks for the usual one."""
+    """ssh, too, looks for the usual one. Earlier releases saved that of the URL."""
     assert "has changed" in outcome(known_hosts, f"[{listed}]:{{port}} {{other}}", host=host)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_powershell_counts(known_hosts, encoding):
+    """That is what `ssh-keyscan HOST > known_hosts` may write there."""
+    assert "has changed" in outcome(known_hosts, "{name} {other}\n", encoding=encoding)
 
 
 def test_the_other_files_of_ssh_count(known_hosts):
@@ -142,6 +148,17 @@ class Certified(paramiko.ECDSAKey):
 def test_an_invalid_certificate_is_refused(known_hosts, flaw):
     """It must be from the listed authority, for this host, and current."""
     assert "is not certified" in outcome(known_hosts, "@cert-authority * {authority}", [KEY, Certified(**flaw)])
+
+
+def test_a_certificate_may_be_for_a_pattern(known_hosts):
+    """ssh accepts that, too."""
+    assert outcome(known_hosts, "@cert-authority * {authority}", [KEY, Certified(host=b"127.0.*")]) == "known"
+
+
+def test_a_listed_key_is_preferred_to_the_certificate_of_another(known_hosts):
+    """Otherwise it wouldn't help to add the key, as the error advises."""
+    lines = "@cert-authority * {authority}\n{name} {second}"
+    assert outcome(known_hosts, lines, [KEY, SECOND, Certified(host=b"else")]) == "known"
 
 
 @pytest.mark.parametrize(("revoked", "expected"), [("other", "known"), ("key", "revoked"), ("authority", "revoked")])
