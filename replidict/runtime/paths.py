@@ -19,6 +19,7 @@ _REMOTE = re.compile(
     \s* (?:
         [^/\\:]+ @ (?P<after_user> [\w.-]+: | \[[\w:.%]+\]: )  # user@host:path
         | (?! [^:]* (?<![\d.]) \d\d:[0-5]\d (?!\d) )  # not a time, as in backup-14:05
+          (?! (?:[^:]*|\[.*\]) :\d+ (?:[._-]|$) )  # not named after a node or a time, as in 10.0.0.1:7400-copy
           (?P<host> :?[\w.+-]{2,}: | \[[\w:.%]+\]: )  # host:path or s3:bucket, but not a drive
         | (?P<share> \\\\[\w.-]+\\ )  # a share of Windows, on another system
     )
@@ -44,7 +45,7 @@ def warn_if_remote(location: object, what: str, advice: str) -> None:
 
 def warn_of_remote_directory(path: object) -> None:
     """Like `warn_if_remote`, for a node's directory. That may be named after the node's address."""
-    if not re.match(r"[^:@]*:\d+([./]|$)", str(path)):
+    if not re.match(r"([^:@]*|\[.*\]):\d+/", str(path)):
         warn_if_remote(path, "the directory", "to use a dict on another machine, connect to its node")
 
 

@@ -32,10 +32,13 @@ def test_the_forms_of_other_tools_look_remote(location):
 
 
 def test_local_paths_do_not_look_remote(recwarn):
-    """A directory may also be named after its node's address."""
+    """A file or a directory may also be named after its node's address."""
     for location in (r"C:\dict", "C:/dict", "C:dict", "./s3:b", "/s3:b", "a/b:c", "me@work", "at-2026-12-30T14:05:00"):
         warn_of_remote_file(location)
-    warn_of_remote_directory("10.0.0.1:7400.replidict")
+    for name in ("10.0.0.1:7400.replidict", "[::1]:7400", "backup-localhost:7400.db", "vault:7400_a", "at-9:05.db"):
+        warn_of_remote_file(name)
+        warn_of_remote_directory(name)
+    warn_of_remote_directory("10.0.0.1:7400/data")
     assert not recwarn
 
 
