@@ -213,6 +213,18 @@ class Options:
                 f"Options(max_feature_level={self.max_feature_level}): must be at least {OLDEST.level}, the level of "
                 f"replidict {OLDEST.version}"
             )
+        self._warn_of_short_retention()
+
+    def _warn_of_short_retention(self) -> None:
+        """Beside `snapshot_retain=3`, a small `int` is easily taken for days or snapshots, and the slip loses data."""
+        number = self.archive_retain
+        if isinstance(number, int) and 0 < number <= 365:
+            warnings.warn(
+                f"Options(archive_retain={number}) means {number} seconds, so all older history is deleted: give "
+                f"timedelta(days={number}) or timedelta(seconds={number})",
+                UserWarning,
+                stacklevel=4,
+            )
 
     @property
     def max_frame_bytes(self) -> int:

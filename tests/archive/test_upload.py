@@ -178,7 +178,7 @@ def test_any_request_may_fail():
         archive = Memory()
         node = Node()
         archive.shared.fails_at = fails_at
-        uploader = node.uploader(archive, archive_retain=40)
+        uploader = node.uploader(archive, archive_retain=40.0)
         failures = 0
         for _ in range(14):
             try:
@@ -311,7 +311,7 @@ def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archi
     restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
     elsewhere = Memory()
     for place in (archive, elsewhere):
-        uploader = restored.uploader(place, archive_retain=1)
+        uploader = restored.uploader(place, archive_retain=1.0)
         uploader.upload(restored.write())
         uploader.tidy()
     assert before.items() < archive.files.items() and restorable(archive, restored) == [3]

@@ -1,6 +1,7 @@
 """`replidict serve --option` sets any field of `Options`."""
 
 from dataclasses import asdict
+from datetime import timedelta
 
 import pytest
 from click.testing import CliRunner
@@ -73,8 +74,8 @@ def test_a_retention_of_6m_is_ambiguous(serve, flag):
 @pytest.mark.parametrize(
     ("flags", "read", "advice"),
     [
-        (["--archive-retain=7"], {"archive_retain": 7}, "history is deleted: write 7d or 7s"),
-        (["--option=archive_retain=365"], {"archive_retain": 365}, "365d"),
+        (["--archive-retain=7"], {"archive_retain": 7.0}, "history is deleted: write 7d or 7s"),
+        (["--option=archive_retain=365"], {"archive_retain": 365.0}, "365d"),
         (["--forget-after=24"], {"forget_after": 24}, "24h"),
         (["--election-timeout=1000"], {"election_timeout": 1000}, "1000ms"),
         (["--heartbeat=100", "--election-timeout=300s"], {"heartbeat": 100, "election_timeout": 300}, "100ms"),
@@ -87,6 +88,13 @@ def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, f
     monkeypatch.setattr("replidict.command.output._show_warning", lambda message, *_: warned.append(str(message)))
     assert serve(*flags) == Options(**read)
     assert len(warned) == 1 and advice in warned[0]
+
+
+def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
+    """The warning points at the program's line."""
+    with pytest.warns(UserWarning, match=r"7 seconds.*give timedelta\(days=7\)") as warned:
+        assert Options(archive_retain=7) == Options(archive_retain=timedelta(seconds=7))
+    assert [each.filename for each in warned] == [__file__]
 
 
 @pytest.mark.parametrize(

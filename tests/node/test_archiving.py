@@ -341,7 +341,7 @@ def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path
 @pytest.mark.parametrize("fault", ["is lost", "is unreachable"])
 def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, weather, fault):
     """It is 0 again only when the archive can be restored."""
-    with ReplicatedDict(tmp_path / "node", archive=archive, options=replace(OFTEN, archive_retain=4)) as d:
+    with ReplicatedDict(tmp_path / "node", archive=archive, options=replace(OFTEN, archive_retain=4.0)) as d:
         count(d, 1)
         uploaded(d)
         if fault == "is lost":
