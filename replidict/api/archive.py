@@ -15,7 +15,7 @@ from replidict.api.core import DictCore
 from replidict.api.views import contents
 from replidict.archive.changes import KeyHistory, StoredVersion
 from replidict.archive.files import Owner
-from replidict.archive.replay import Replay, check_when, reading, state_at
+from replidict.archive.replay import Replay, best_state, check_when, reading
 from replidict.archive.sources import Contents
 from replidict.archive.urls import place_at
 from replidict.errors import brief, counted
@@ -140,7 +140,7 @@ class Archive:
 
     def _at(self, when: int | dt.datetime | None, progress: Progress) -> Past:
         check_when(when)
-        state = reading(self._location, partial(state_at, when=when, codec=self._codec, progress=progress))
+        state = reading(self._location, partial(best_state, when=when, codec=self._codec, progress=progress))
         return Past(state, partial(value_of, labelled(self._codec, state.is_fully_labelled).decode))
 
     def history(self, key: Hashable, *, progress: Progress = no_progress) -> list[Version]:

@@ -19,7 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TypeAlias, TypeVar
+from typing import NoReturn, TypeAlias, TypeVar
 
 from typing_extensions import override
 
@@ -128,6 +128,16 @@ class Replay(StateMachine):
         """Raise `HistoryLost` unless data may be replaced with this state (rule 5)."""
         if self.ambiguity is not None:
             raise_copy(self.ambiguity)
+
+    def refuse_as_latest(self, why: str) -> NoReturn:
+        """Discard this state, and raise a `StorageError` that says how to get it although it may lack writes."""
+        keys = len(self.items)
+        self.discard()
+        raise StorageError(
+            f"{why}. Because of that, the last state that can be saved is {self.describe()}, with "
+            f"{counted(keys, 'key')}. Any later writes are missing from it. If no other member, archive or backup has "
+            f"more, repeat this with --at {self.revision}, or give that revision in Python"
+        )
 
     def before_rise(self) -> Replay:
         """Return this revision as it was before the feature level rose, so that the previous release can open it."""
@@ -278,6 +288,18 @@ def _state_in_any_part(source: Contents, when: When, codec: Codec, progress: Pro
         raise
 
 
+def best_state(source: Contents, when: When, codec: Codec, progress: Progress = no_progress) -> Replay:
+    """Like `state_at`. But the latest state of a node doesn't need its history, if that turns out to be damaged."""
+    try:
+        return state_at(source, when, codec, progress)
+    except (HistoryLost, StorageError) as error:
+        database = None if when is not None or has_vanished(error) else source.without_history()
+        if database is None:
+            raise
+        logger.warning("%s has a damaged history, so its intact database is used. See `replidict inspect`", source.name)
+    return state_at(database, None, codec, progress)
+
+
 def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
     """Whether to look for a state in an earlier part (rule 4). That part's last state must not pass for a later time,
     whose state may have been pruned from the latest part."""
@@ -364,13 +386,7 @@ def _state_at_index(
     replay = Replay(source, base, codec, progress)
     replay.run(index)
     if source.damage is not None and source.damage.may_lack_writes and replay.is_at_end:
-        keys = len(replay.items)
-        replay.discard()
-        raise StorageError(
-            f"{source.damage.text}. Because of that, the last state that can be saved is {replay.describe()}, "
-            f"with {counted(keys, 'key')}. Any later writes are missing from it. If no other member, archive or backup "
-            f"has more, repeat this with --at {replay.revision}, or give that revision in Python"
-        )
+        replay.refuse_as_latest(source.damage.text)
     return replay if when is None else replay.before_rise()
 
 

@@ -13,15 +13,12 @@ from typing import NamedTuple
 from replidict.archive.files import listing, local_time
 from replidict.archive.parts import parts_of
 from replidict.archive.places import Folder
-from replidict.archive.replay import Replay, When, check_when, describe_state, has_vanished, reading, state_at
-from replidict.archive.sources import Contents, backup_at
-from replidict.errors import HistoryLost, StorageError
+from replidict.archive.replay import Replay, When, best_state, check_when, describe_state, reading
+from replidict.archive.sources import backup_at
+from replidict.errors import StorageError
 from replidict.machine.codec import Codec
-from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import schema, snapshot
-
-logger = Logger(__name__)
 
 
 class Restored(NamedTuple):
@@ -52,23 +49,13 @@ def restore(
         saved = f"as saved at {local_time(dt.datetime.fromisoformat(origin.taken_at).timestamp())}"
         return Restored(str(backup), describe_state(revision, origin.cluster_id, saved))
     snapshot.refuse_a_node(path)
-    state = reading(location, partial(_best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
+    state = reading(location, partial(best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
     state.refuse_if_ambiguous()
+    if state.is_at_end and not isinstance(when, int) and (lost := state.source.lost_database):
+        state.refuse_as_latest(f"{lost} is missing")
     snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
     state.discard()
     return Restored(state.source.name, state.describe())
-
-
-def _best_state(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
-    """Like `state_at`. But the latest state of a node doesn't need its history, if that turns out to be damaged."""
-    try:
-        return state_at(source, when, codec, progress)
-    except (HistoryLost, StorageError) as error:
-        database = None if when is not None or has_vanished(error) else source.without_history()
-        if database is None:
-            raise
-        logger.warning("%s has a damaged history, so its intact database is used. See `replidict inspect`", source.name)
-    return state_at(database, None, codec, progress)
 
 
 def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:

@@ -34,7 +34,7 @@ from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME
 from replidict.runtime.progress import Progress, no_progress
-from replidict.storage import schema, snapshot
+from replidict.storage import directory_lock, high_water_mark, schema, snapshot
 from replidict.storage.damage import FAILURES, is_unreadable
 from replidict.storage.database import check_format
 from replidict.storage.directory import DIVERGED, JOINING, SUPERSEDED, check_sqlite, read_note
@@ -164,6 +164,9 @@ class Contents:
     damage: Finding | None = None
     """What is wrong with the database or missing from it, if this is a node's directory."""
 
+    lost_database: Path | None = None
+    """The missing database, if this is a directory in which a node has run, and not just a copy of its history."""
+
     def __init__(self, place: ArchivePlace, files: Files) -> None:
         """Raises `StorageError` if there are no files."""
         self.place = place
@@ -265,6 +268,8 @@ class _NodeContents(Contents):
         if not file.exists():
             super().__init__(Folder(path), self._history_alone())
             logger.warning("%s is missing, so only the history is read, which lacks the latest writes", file)
+            if any((path / name).exists() for name in (directory_lock.NAME, high_water_mark.NAME)):
+                self.lost_database = file
             return
         try:
             self.damage = find_damage(path)
@@ -333,13 +338,14 @@ class _NodeContents(Contents):
         metadata = schema.read_metadata(schema.metadata_rows(db))
         ids = node_ids(metadata["identity"], metadata.get("recovered"))
         marked = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
-        # Read the mark before the log, and list the segments after it, so that the log has what either leaves out.
+        mark = high_water_mark.read_mark(self._path) if self.damage is None else None
+        # Read the marks before the log, and list the segments after it, so that the log has what they leave out.
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
         start = metadata["log_start"].index
         applied = metadata["applied"]
         try:
-            committed = self._committed(db, metadata, marked)
+            committed = self._committed(db, metadata, marked, 0 if mark is None else mark.applied)
         except sqlite3.Error as error:
             if not is_unreadable(error):
                 raise
@@ -350,6 +356,7 @@ class _NodeContents(Contents):
         is_cut_short = self.damage is not None and self.damage.may_lack_writes
         if not is_cut_short:
             self._check_received(metadata, committed)
+            self._warn_of_undecided(db, committed)
         if not self._with_history:
             end = -inf
         elif is_cut_short:
@@ -385,12 +392,27 @@ class _NodeContents(Contents):
             text = f"{self._path} is incomplete: its node has received only a part of the cluster's data"
             self.damage = Finding(text + _hint_at_old_files(self._path), may_lack_writes=True)
 
+    def _warn_of_undecided(self, db: sqlite3.Connection, committed: int) -> None:
+        """Log a warning if a stopped member has writes that its cluster may have acknowledged without telling it."""
+        if directory_lock.is_locked(self._path):
+            return
+        commands = (entry.command for entry in _intact_entries(db, committed, LAST_ENTRY))
+        if any(cmd.changes_state(each) and not cmd.is_tick(each) for each in commands):
+            logger.warning(
+                "the last writes in %s are left out, because its node had not learned whether they were committed. "
+                "Another member may know, and `replidict recover` keeps them",
+                self._path,
+            )
+
     def _note_damaged(self, index: int, *, may_lack_writes: bool) -> None:
         if self.damage is None or may_lack_writes:
             self.damage = Finding(f"{self._path / FILE_NAME}: log entry {index} can't be read", may_lack_writes)
 
-    def _committed(self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int]) -> int:
-        """Return the index of the last entry that is known to be committed."""
+    def _committed(
+        self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int], applied: int
+    ) -> int:
+        """Return the index of the last entry that is known to be committed. `marked` is from the history's
+        `CommitMark`, and `applied` from the high-water mark."""
         last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
         if _is_only_member(metadata):
             changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
@@ -398,6 +420,7 @@ class _NodeContents(Contents):
                 known = last  # the only member commits whatever it has stored
         if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", marked).fetchone():
             known = max(known, marked[0])
+        known = max(known, applied)
         return int(max(min(known, last), metadata["applied"].index))
 
     def _last_written(self) -> int:

@@ -224,7 +224,7 @@ def identity_of(path: Path) -> schema.Identity | None:
         with reading_database(file) as db:
             (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
             return msgspec.msgpack.decode(data, type=schema.Identity)
-    except (sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
+    except (StorageError, sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
         return None
 
 
@@ -233,7 +233,7 @@ def level_of(path: Path) -> int:
     try:
         with reading_database(path / FILE_NAME) as db:
             return schema.FileFormat(db).level
-    except (sqlite3.Error, OSError):
+    except (StorageError, sqlite3.Error, OSError):
         return 0
 
 
@@ -243,7 +243,7 @@ def size_limit_of(path: Path) -> int | None:
         with reading_database(path / FILE_NAME) as db:
             row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
             return None if row is None else decode_limit(row[0]).bytes
-    except (sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
+    except (StorageError, sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
         return None
 
 

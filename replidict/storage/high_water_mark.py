@@ -14,7 +14,8 @@ Rules:
 4. A third sector stores the index up to which this node has applied its log. The log can't provide this index, because
    each entry records only the commit index at the time it was written. The sector is not updated after every entry, so
    it may lag slightly. It also identifies that entry's term, so that a repair can tell if the leader has the same log.
-5. What the mark says about the write-ahead log changes rarely, and is synced (see `write_ahead_log`).
+5. What the mark says about the write-ahead log changes rarely, and is synced (see `write_ahead_log`). A power cut
+   during that sync may keep this record, but not the slot that it relies on. So the record includes the slot's number.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ _CRC = struct.Struct("<I")
 _APPLIED = struct.Struct("<Q")
 _APPLIED_TERM = struct.Struct("<QI")  # repeats the index, because an earlier release updates only `_APPLIED`
 _WAL = struct.Struct("<QQ")  # size, copied index
+_WAL_SLOT = struct.Struct("<Q")  # the number of the latest slot when `_WAL` was written
 _SECTOR = 4096  # distance between the slots, in bytes
 _WAL_AT = _SECTOR // 2  # in the block of the first slot, so that it needs no more room on a full disk
 
@@ -62,6 +64,7 @@ class HighWaterMark:
             self.wal_bytes, self.copied_index = self._read(_WAL, _WAL_AT)
             """The write-ahead log has a header and at least `wal_bytes`, which is 0 if it may be empty or missing.
             The node has copied no log entry after `copied_index` from there to the database."""
+            (self._wal_slot,) = self._read(_WAL_SLOT, _WAL_AT + _WAL.size + _CRC.size)
         except OSError as error:
             self.close()
             error.filename = str(path)
@@ -71,6 +74,11 @@ class HighWaterMark:
     def is_readable(self) -> bool:
         """Whether one of the slots is intact (rule 2)."""
         return self._number > 0
+
+    @property
+    def has_slot_of_wal(self) -> bool:
+        """Whether the slots are as recent as what was read about the write-ahead log (rule 5)."""
+        return self._number >= self._wal_slot
 
     def _read(self, form: struct.Struct, offset: int) -> tuple[int, ...]:
         """Return the numbers at an offset, or zeros if they can't be read or their checksum is wrong."""
@@ -101,8 +109,7 @@ class HighWaterMark:
         """Record that this node has applied its log up to this index. Raises `OSError`."""
         self.applied = index
         self.applied_term = fingerprint(term_id)
-        records = _APPLIED.pack(index), _APPLIED_TERM.pack(index, self.applied_term)
-        write_at(self._descriptor, b"".join(data + _CRC.pack(zlib.crc32(data)) for data in records), 2 * _SECTOR)
+        self._write(2 * _SECTOR, _APPLIED.pack(index), _APPLIED_TERM.pack(index, self.applied_term))
 
     def note_wal(self, size: int, copied_index: int = 0) -> None:
         """Durably record `wal_bytes` and `copied_index`, if they have changed. With `EXACT`, what `note` has recorded
@@ -111,10 +118,13 @@ class HighWaterMark:
         if is_stale or (size, copied_index) != (self.wal_bytes, self.copied_index):
             self.wal_bytes = size
             self.copied_index = copied_index
-            data = _WAL.pack(size, copied_index)
-            write_at(self._descriptor, data + _CRC.pack(zlib.crc32(data)), _WAL_AT)
+            self._write(_WAL_AT, _WAL.pack(size, copied_index), _WAL_SLOT.pack(self._number))
             sync_descriptor(self._descriptor)
             self._synced = self._noted
+
+    def _write(self, offset: int, one: bytes, other: bytes) -> None:
+        """Write two records, each followed by its checksum."""
+        write_at(self._descriptor, one + _CRC.pack(zlib.crc32(one)) + other + _CRC.pack(zlib.crc32(other)), offset)
 
     def close(self) -> None:
         """Close the file. Idempotent."""

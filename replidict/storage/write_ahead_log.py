@@ -196,7 +196,7 @@ def expected_size(file: Path) -> int:
         return 0
     size = size_of(wal_of(file))
     if mark.copied_index == EXACT:
-        return mark.wal_bytes if size else 0
+        return 0 if mark.has_slot_of_wal and not size else mark.wal_bytes
     if size < mark.wal_bytes:
         uri = immutable_uri(file)
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
@@ -287,8 +287,29 @@ def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.
             uri = f"{sqlite_uri(file)}?mode=ro"
         else:
             uri = _uri_after_crash(file, ends, has_lock=has_lock)
+        if uri == immutable_uri(file):
+            ends.enter_context(_unchanged(file))
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             yield db
+
+
+@contextmanager
+def _unchanged(file: Path) -> Iterator[None]:
+    """Raise `StorageError` if a node has started and written its file during the block, which may then have read a mix
+    of old and new pages. As for a file that has vanished, the cause is a `FileNotFoundError`."""
+    before = file.stat()
+
+    def check() -> None:
+        now = file.stat()
+        if (now.st_mtime_ns, now.st_size) != (before.st_mtime_ns, before.st_size):
+            raise StorageError(f"{file} has changed while it was read. Try again") from FileNotFoundError(file)
+
+    try:
+        yield
+    except Exception:
+        check()
+        raise
+    check()
 
 
 def _uri_after_crash(file: Path, ends: ExitStack, *, has_lock: bool) -> str:
@@ -327,15 +348,14 @@ def _remove_unless_used(index: Path) -> None:
 
 
 def _uri_of_copy(file: Path, ends: ExitStack) -> str:
-    temporary = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
-    copied = temporary / file.name
     try:
+        copied = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-"))) / file.name
         _copy_readable(file, copied)
         _copy_readable(wal_of(file), wal_of(copied))
     except OSError as error:
         raise StorageError(
-            f"{file}: can't be read where it is, nor copied to {temporary.parent}: {error}. Set TMPDIR to a directory "
-            "that has room for it"
+            f"{file}: can't be read where it is, nor copied to a temporary directory: {error}. Set TMPDIR to a "
+            "directory that has room for it"
         ) from error
     return sqlite_uri(copied)
 

@@ -5,6 +5,7 @@ import gc
 import os
 import re
 import shlex
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -17,14 +18,15 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Archive, Options, OutcomeUnknown, ReplicatedDict, StorageError
+from replidict.archive.replay import has_vanished
 from replidict.command.main import main
 from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
 from replidict.machine import commands as cmd
 from replidict.protocol.failures import pack, unpack
-from replidict.storage import high_water_mark, schema, scrubber, write_ahead_log
+from replidict.storage import high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
-from replidict.storage.directory import FILE_NAME
+from replidict.storage.directory import FILE_NAME, identity_of
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
 from tests.support.clusters import wait_until
@@ -40,6 +42,7 @@ from tests.support.storage import (
     execute,
     flip,
     image,
+    put,
     raised,
     rig,
     verdict,
@@ -200,6 +203,22 @@ def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch
     assert (verdict(lost, everything) == "whole") is (changes in ([], [flush]))
     os.truncate(short / WAL, 32 + 2 * FRAME)
     assert "was cut off" in verdict(short, everything)
+
+
+def test_a_lost_log_is_noticed_after_a_power_cut_has_torn_the_mark(tmp_path):
+    """The node was syncing the mark before a checkpoint. The disk has the record of the log, but not the slots."""
+    with rig(tmp_path / "n", log_retain=100) as node:
+        raised(node, 7).put("k", 1)
+        node.store.checkpoint()
+        mark = tmp_path / "n" / "mark"
+        torn = bytearray(mark.read_bytes())
+        node.put("k", 2)
+        lost = image(tmp_path / "n", tmp_path / "lost")
+        node.store.checkpoint()
+        torn[2048:2560] = mark.read_bytes()[2048:2560]
+        (lost / "mark").write_bytes(torn)
+        (lost / WAL).unlink()
+        assert "is missing" in verdict(lost, node.everything())
 
 
 @pytest.mark.parametrize("then", ["nothing", "checkpoint", "background check"])
@@ -380,14 +399,73 @@ def test_the_history_is_saved_if_nothing_is_left_of_the_database(tmp_path, size)
     assert restore_as_advised(tmp_path / "n") == ORDERS
 
 
+def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
+    """The history lacks the latest writes. A copy of only the history is restored like any other archive."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        runner_of(d).parts.automatic._take()
+        d["late"] = 1
+        lost = image(tmp_path / "n", tmp_path / "lost")
+        for folder in ("lost", "copy"):
+            shutil.copytree(tmp_path / "n" / "snapshots", tmp_path / folder / "snapshots")
+    (lost / FILE_NAME).unlink()
+    refused = run("restore", lost, tmp_path / "new")
+    assert refused.exit_code == 5 and "is missing" in refused.output and "--at 20" in refused.output
+    assert run("restore", lost, tmp_path / "new", "--at", 20).exit_code == 0
+    assert run("restore", tmp_path / "copy", tmp_path / "other").exit_code == 0
+
+
+def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, caplog):
+    """Its log doesn't say that this is committed, but its mark does. A warning tells of the writes after that."""
+    with rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
+        node.put("k", 1)
+        node.store.flush()
+        node.append(put("k", 2))
+        node.store.commit()
+        node.store.file.note_applied(node.log.last_index)
+        node.append(put("k", 3))
+        node.store.commit()
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    assert Archive(killed).at()["k"] == 2
+    wait_until(lambda: "whether they were committed" in caplog.text, "the reader warns")
+
+
+def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
+    """A closed file is read without a lock, so the node's checkpoint can make it look damaged."""
+    check_rows = offline.check_rows
+
+    def after_a_run(*arguments):
+        monkeypatch.setattr(offline, "check_rows", check_rows)
+        with ReplicatedDict(stopped) as d:
+            d.update({number: bytes(1000) for number in range(100)})
+        check_rows(*arguments)
+
+    monkeypatch.setattr(offline, "check_rows", after_a_run)
+    with pytest.raises(StorageError, match="has changed while") as changed:
+        offline.find_damage(stopped)
+    assert has_vanished(changed.value)
+
+
+def test_a_reader_without_a_temporary_directory_says_so(tmp_path, monkeypatch):
+    """It needs one if SQLite can't use the index beside the file. It must not advise leaving the database out."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    (killed / f"{FILE_NAME}-shm").symlink_to(tmp_path / "nowhere" / "index")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "nowhere"))
+    with pytest.raises(StorageError, match="Set TMPDIR"):
+        Archive(killed).at()
+    assert identity_of(killed) is None
+
+
 def test_a_damaged_history_does_not_cost_an_intact_database(stopped, tmp_path, caplog):
-    """A restore of the latest state then does without the history, and says so."""
+    """A reader of the latest state then does without the history, and says so."""
     with ReplicatedDict(stopped, options=Options(log_retain=2)):
         wait_until(lambda: any(stopped.glob("history/*/*.log")), "there is a segment")
     for file in (*stopped.glob("history/*/*.log"), *stopped.glob("snapshots/*.db")):
         os.truncate(file, 100)
     ReplicatedDict.restore(stopped, tmp_path / "restored")
-    assert content_of(tmp_path / "restored") == ORDERS
+    assert content_of(tmp_path / "restored") == dict(Archive(stopped).at()) == ORDERS
     wait_until(lambda: "its intact database is used" in caplog.text, "the restore warns")
 
 
