@@ -2,10 +2,7 @@
 
 A stream is the log: it gives all commands one order, and each replica applies them to its own object. Now and then, a
 replica stores a snapshot and deletes the commands before it. A replica that is new or behind restores that snapshot.
-Commands, results and snapshots must be values that the dict can store, of at most 4 MiB by default.
-"""
-
-from __future__ import annotations
+Commands, results and snapshots must be values that the dict can store, of at most 4 MiB by default."""
 
 import threading
 from typing import Any, Protocol
@@ -15,7 +12,7 @@ from replidict.testing import Cluster
 
 
 class StateMachine(Protocol):
-    """`apply` runs on every replica, so it must be deterministic. To refuse a command, return a result: don't raise."""
+    """`apply` runs on every replica, so it must be deterministic. That goes for its exceptions, too."""
 
     def apply(self, command: Any, /) -> Any: ...
     def snapshot(self) -> Any: ...
@@ -32,7 +29,7 @@ class Replica:
         self._machine = machine
         self._max_log = max_log
         self._applied = 0
-        self._results: dict[str, Any] = {}  # each replica's last result, in case a snapshot includes its command
+        self._results: dict[str, Any] = {}  # each replica's last result and error, in case a snapshot has its command
         self._mutex = threading.Lock()
 
     def execute(self, command: Any) -> Any:
@@ -42,7 +39,10 @@ class Replica:
                 self._compact()
             self._log.append((self._name, command))
             self._catch_up()
-            return self._results[self._name]
+            result, error = self._results[self._name]
+            if error:
+                raise RuntimeError(f"applying {command!r} raised {error}")
+            return result
 
     def read(self) -> Any:
         """Return the state, including every command that has completed on any node."""
@@ -58,7 +58,12 @@ class Replica:
             self._machine.restore(state)
         for number, (name, command) in entries:
             if number > self._applied:
-                self._results[name] = self._machine.apply(command)
+                try:
+                    self._results[name] = (self._machine.apply(command), None)
+                except (MemoryError, OSError):
+                    raise  # the other replicas may have succeeded, so this one must try again
+                except Exception as error:  # noqa: BLE001 -- only the command's caller is told, and the log goes on
+                    self._results[name] = (None, repr(error))
                 self._applied = number
 
     def _compact(self) -> None:
@@ -71,19 +76,16 @@ class Replica:
         self._d.delete_many([f"log/{number:016}" for number, _ in self._log.read() if number <= self._applied])
 
 
-class Tickets:
-    def __init__(self) -> None:
-        self.buyers: list[str] = []
-
+class Tickets(list[str]):
     def apply(self, buyer: str) -> int:
-        self.buyers.append(buyer)
-        return len(self.buyers)
+        self.append(buyer)
+        return len(self)
 
     def snapshot(self) -> list[str]:
-        return list(self.buyers)
+        return list(self)
 
     def restore(self, buyers: list[str]) -> None:
-        self.buyers = buyers
+        self[:] = buyers
 
 
 if __name__ == "__main__":

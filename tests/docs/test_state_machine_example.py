@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -77,6 +78,32 @@ def test_a_command_with_an_unknown_outcome_does_not_confuse_the_next(single):
     with pytest.raises(OutcomeUnknown):
         replica.execute("bob")
     assert replica.execute("eve") == 3
+
+
+class OneTicketEach(Tickets):
+    def apply(self, buyer):
+        if buyer in self:
+            raise ValueError("has a ticket")
+        return super().apply(buyer)
+
+
+@pytest.mark.parametrize("max_log", [1, 1000])
+def test_a_command_that_raises_fails_only_for_its_caller(single, max_log):
+    """Later commands are applied, and a new replica gets past it, whether it is in the log or in the snapshot."""
+    replica = Replica(single, "old", OneTicketEach(), max_log)
+    replica.execute("ann")
+    with pytest.raises(RuntimeError, match=r"applying 'ann' raised ValueError.*has a ticket"):
+        replica.execute("ann")
+    assert replica.execute("bob") == 2
+    assert Replica(single, "new", OneTicketEach()).read() == ["ann", "bob"]
+
+
+def test_a_replica_that_runs_out_of_memory_does_not_skip_the_command(single):
+    """The other replicas apply it, so skipping it would make this one differ."""
+    replica = Replica(single, "only", Tickets())
+    with patch.object(Tickets, "apply", side_effect=MemoryError), pytest.raises(MemoryError):
+        replica.execute("ann")
+    assert replica.read() == ["ann"]
 
 
 def test_it_is_short():
