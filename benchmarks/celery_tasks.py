@@ -1,9 +1,9 @@
-"""Runs Celery on three encrypted nodes, and on one Redis with and without `appendfsync always`.
+"""Runs Celery on three encrypted nodes, on one, and on one Redis with and without `appendfsync always`.
 
-    python -m benchmarks.celery_tasks [--systems replidict redis-synced redis] [--earlier CHECKOUT] [--publish]
+    python -m benchmarks.celery_tasks [--systems SYSTEM ...] [--earlier CHECKOUT | --publish]
 
 One prefork worker with Celery's default settings runs tasks that do almost nothing. The systems take turns, and each
-figure is the median of the rounds. It needs `redis-server` on the PATH, and takes about four minutes.
+figure is the median of the rounds. It needs `redis-server` on the PATH, and takes about five minutes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,14 @@ from replidict import ReplicatedDict, __version__
 from replidict.contrib.opened import close_all
 from replidict.testing.cluster import free_addresses
 
-SYSTEMS = {"replidict": f"replidict {__version__}", "redis-synced": "Redis with `appendfsync always`", "redis": "Redis"}
+SYSTEMS = {
+    "replidict": f"replidict {__version__}, three nodes",
+    "replidict-single": f"replidict {__version__}, one node",
+    "redis-synced": "Redis with `appendfsync always`",
+    "redis": "Redis",
+}
+
+NODES = {"replidict": 3, "replidict-single": 1}
 
 PUBLISHED = [
     "Backlog without results: tasks/s",
@@ -82,9 +89,10 @@ class Broker:
 
 @contextmanager
 def broker_of(system: str, root: Path) -> Iterator[Broker]:
-    if system == "replidict":
+    if system in NODES:
         secret = secrets.token_hex(32)
-        with cluster(root, system, secret=secret) as nodes:
+        own = {"address": free_addresses(1)[0]} if NODES[system] == 1 else {}  # a single node would open no port
+        with cluster(root, "replidict", NODES[system], secret=secret, **own) as nodes:
             leader = nodes.leader().client.call("status")["leader"]
             with ReplicatedDict[str, Any].connect(leader, secret=secret, copy=False) as d:
                 url = f"replidict://?connect={','.join(each.address for each in d.members())}&secret={secret}"
@@ -265,7 +273,9 @@ def main() -> None:
     if arguments.measure:
         print(json.dumps([SYSTEMS[arguments.measure], measure(arguments.measure, arguments)]))
         return
-    if arguments.systems != ["replidict"] and not shutil.which("redis-server"):
+    if arguments.earlier and arguments.publish:
+        parser.error("the page shows only this release: give either --earlier or --publish")
+    if set(arguments.systems) - NODES.keys() and not shutil.which("redis-server"):
         parser.error("redis-server is not on the PATH: install it, or pass --systems replidict")
     entrants = [(ROOT, system) for system in arguments.systems]
     if arguments.earlier:
