@@ -32,6 +32,7 @@ from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.discovery.autopilot import Autopilot, NodeIdAt
+from replidict.raft.divergence import FINAL_ORIGIN_LEVEL
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, KeepAlive, LeaderDeath, Superseded
 from replidict.raft.failure_tolerance import FailureTolerance
@@ -63,6 +64,9 @@ APPLY_BYTES = 4 * 1024 * 1024
 MakeTransport = Callable[["Engine", Node, set[Node]], TransportInterface]
 """Creates the transport, with the arguments of PySyncObj's `Transport`: the engine, this node, and the other nodes
 (here always an empty set)."""
+
+_NO_LINEAGE = msg.Lineage()
+"""What a release before 0.8.0 says about itself."""
 
 
 class Engine:
@@ -405,8 +409,16 @@ class Engine:
         own = self.lineage()
         if not theirs.origin or theirs.members_index <= own.members_index:
             return False
-        has_only_joined = own.members_index > 0 and self.state.last_applied == 0
+        has_only_joined = own.members_index > 0 and self.log.last_index == 0
         return theirs.origin == own.origin or has_only_joined
+
+    def may_be_foreign(self, theirs: msg.Lineage) -> bool:
+        """Whether a node with this lineage may belong to a second cluster that wiped founders have begun. That includes
+        a node that has joined and has no origin yet. It can't be told for a release before 0.8.0, which sends no
+        lineage, or while this node's origin may still change."""
+        if theirs == _NO_LINEAGE or self.machine.level < FINAL_ORIGIN_LEVEL:
+            return False
+        return theirs.origin != self.lineage().origin
 
     def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""
@@ -533,18 +545,20 @@ class Engine:
             self.autopilot.check_soon()
         self.on_members_reported(message)
 
-    def on_non_member(self, message: msg.MembersAre) -> None:
+    def on_non_member(self, message: msg.MembersAre, theirs: msg.Lineage = _NO_LINEAGE) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
 
         A leader adds the sender again if it is a forgotten member. A node without a leader uses the list, because all
         the members that it knows may have been replaced while it was offline (4.1). Other nodes ignore the list.
+        So does every node if `theirs`, the sender's lineage, may be that of another cluster.
         """
         was_added = self.autopilot.on_non_member(message.node_id, message.voter_count)
         if was_added:
             self.needs_full_step = True
         elif not self.elections.leader_is_alive():
             self.needs_full_step = True
-            self.on_members_reported(message)
+            if not self.may_be_foreign(theirs):
+                self.on_members_reported(message)
 
     def on_members_reported(self, message: msg.MembersAre) -> None:
         """Adopt and store a committed configuration that another node reports, if it is newer than this node's.

@@ -109,7 +109,7 @@ class MemberInterface(Protocol):
     def peer_refused(self, address: str) -> None:
         """Called when a peer has closed its connection and no process listens at its address any more."""
 
-    def on_non_member(self, message: MembersAre) -> None:
+    def on_non_member(self, message: MembersAre, theirs: Lineage) -> None:
         """Called when an authenticated node that is not a known member has sent its list of members. The list matters
         because all the members that this node knows may have been replaced."""
 
@@ -386,8 +386,9 @@ class TcpTransport(Transport):
             self._open(connection)
         elif connection.session.farewell is not None:
             if isinstance(event, MembersAre):  # a leader sends `ConfirmLeader` before it
+                assert connection.session.peer is not None
                 connection.session.farewell = None  # nothing more is read
-                self._engine.on_non_member(event)
+                self._engine.on_non_member(event, connection.session.peer.lineage)
         else:
             assert connection.client is not None and isinstance(event, Request)
             self.clients.on_message(connection.client, event, connection.heard_at)

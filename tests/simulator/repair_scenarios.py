@@ -237,19 +237,46 @@ def a_reader_returns_to_another_only_voter(cluster: Cluster) -> None:
     _catches_up(cluster, reader)
 
 
-def wiped_founders_are_no_successors(cluster: Cluster) -> None:
-    """They have founded a second cluster and changed its members, while the third founder was away with the data."""
+def _found_anew_without_one(cluster: Cluster) -> Machine:
+    """Wipe all founders but one, and start them while that one is away with the data. Returns it."""
     _drop_invariants(cluster)
     away, others = start(cluster)
-    known = away.node.engine.state.members
     away.close()
     for machine in others:
         machine.crash()
         _wipe(cluster, machine)
     for machine in others:
         machine.start()
+    return away
+
+
+def _stays_out(cluster: Cluster, away: Machine) -> None:
+    wait(cluster, 4)
+    is_unchanged = away.alive and away.node.engine.state.members.index == 0
+    expect(cluster, is_unchanged and away.node.engine.state.leader is None, "it stays out of the second cluster")
+
+
+def wiped_founders_are_no_successors(cluster: Cluster) -> None:
+    """They have founded a second cluster and changed its members, while the third founder was away with the data."""
+    away = _found_anew_without_one(cluster)
     made(cluster, AddMember("reader:7000", voter=False))
     away.start()
-    wait(cluster, 4)
-    is_unchanged = away.alive and away.node.engine.state.members == known
-    expect(cluster, is_unchanged and away.node.engine.state.leader is None, "it stays out of the second cluster")
+    _stays_out(cluster, away)
+
+
+def a_newcomer_does_not_vouch_for_wiped_founders(cluster: Cluster) -> None:
+    """It joins their second cluster, and calls the founder that has the data: at first empty, then with their dict."""
+    away = _found_anew_without_one(cluster)
+    empty = cluster.founding(["reader:7000"])
+    reader = cluster.add("reader:7000", empty)
+    made(cluster, AddMember(reader.address, voter=False, node_id=empty.node_id))
+    listed = a_leader(cluster).node.engine.state.members
+    reader.disk.destroy()
+    reader.disk = Disk(reader.address, empty._replace(members=listed.stored()))
+    cluster.network.block([link for link in links(cluster, reader) if away.address not in link])
+    away.start()
+    reader.start()
+    _stays_out(cluster, away)
+    cluster.network.heal()
+    until(cluster, lambda: bool(reader.node.origin), "the reader has the second cluster's origin")
+    _stays_out(cluster, away)

@@ -129,7 +129,7 @@ class Host:
         self.has_missed_changes = lambda theirs: False
         self.on_partial_message = self.partial.append
         self.on_duplicate = lambda witness, why: self.duplicate_for.append(witness)
-        self.on_non_member = self.members.append
+        self.on_non_member = lambda message, theirs: self.members.append(message)
         self.on_identity_conflict = self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append

@@ -600,7 +600,7 @@ class SimulatedTransport(Transport):
         self._parting.discard(connection)
         self._network.cut(connection)
         if message is not None:
-            self.engine.on_non_member(message)
+            self.engine.on_non_member(message, self._hello_of_peer(connection).lineage)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True

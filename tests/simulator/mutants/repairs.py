@@ -161,3 +161,10 @@ def stay_stopped_after_a_conflict() -> Replacements:
 def hear_successors_only_within_the_origin() -> Replacements:
     """The last copy of the data takes two wiped founders for repaired members, and follows their second cluster."""
     yield Engine, "has_missed_changes", lambda self, theirs: theirs.members_index > self.lineage().members_index
+    yield Engine, "may_be_foreign", lambda *_: False
+
+
+@mutant("thesis 4.1", scenario=scenarios.a_newcomer_does_not_vouch_for_wiped_founders)
+def hear_non_members_only_within_the_origin() -> Replacements:
+    """The last copy of the data adopts the members of a second cluster from a node that has joined that one."""
+    yield Engine, "may_be_foreign", lambda *_: False
