@@ -54,8 +54,9 @@ class Replica:
     def _catch_up(self) -> None:
         entries = self._log.read(after=self._applied)  # first, so that the snapshot has any that were deleted
         if self._d.get("compacted", 0) > self._applied:
-            self._applied, self._results, state = self._d["snapshot"]
+            *progress, state = self._d["snapshot"]
             self._machine.restore(state)
+            self._applied, self._results = progress
         for number, (name, command) in entries:
             if number > self._applied:
                 try:
@@ -93,7 +94,6 @@ if __name__ == "__main__":
         replicas = [Replica(d, f"node {i}", Tickets(), max_log=2) for i, d in enumerate(cluster)]
         print("ann gets ticket", replicas[0].execute("ann"))
         cluster.kill(0)
-        for buyer in ("bob", "eve", "joe"):
-            print(buyer, "gets ticket", replicas[1].execute(buyer))
+        print("the next buyers get", [replicas[1].execute(buyer) for buyer in ("bob", "eve", "joe")])
         cluster.restart(0)
         print("after its restart, node 0 has", Replica(cluster[0], "node 0", Tickets()).read())

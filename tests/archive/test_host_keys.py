@@ -143,7 +143,7 @@ class Certified(paramiko.ECDSAKey):
 
 
 @pytest.mark.parametrize(
-    "flaw", [{"signer": OTHER}, {"host": b"else"}, {"kind": "USER"}, {"lasts": -1}, {"is_forged": True}], ids=str
+    "flaw", [{"signer": OTHER}, {"host": b"else"}, {"kind": "USER"}, {"lasts": -1}, {"is_forged": True}], ids=", ".join
 )
 def test_an_invalid_certificate_is_refused(known_hosts, flaw):
     """It must be from the listed authority, for this host, and current."""

@@ -106,6 +106,17 @@ def test_a_replica_that_runs_out_of_memory_does_not_skip_the_command(single):
     assert replica.read() == ["ann"]
 
 
+def test_a_restore_that_has_failed_is_tried_again(single):
+    """Otherwise, the replica would go on without the commands in the snapshot."""
+    old = Replica(single, "old", Tickets(), max_log=1)
+    old.execute("ann")
+    old.execute("bob")
+    new = Replica(single, "new", Tickets())
+    with patch.object(Tickets, "restore", side_effect=OSError), pytest.raises(OSError):
+        new.read()
+    assert new.read() == ["ann", "bob"]
+
+
 def test_it_is_short():
     """A reader can take it in at once."""
     assert len(Path(state_machine.__file__).read_text().splitlines()) < 100
