@@ -396,8 +396,7 @@ class _NodeContents(Contents):
         """Log a warning if a stopped member has writes that its cluster may have acknowledged without telling it."""
         if directory_lock.is_locked(self._path):
             return
-        commands = (entry.command for entry in _intact_entries(db, committed, LAST_ENTRY))
-        if any(cmd.changes_state(each) and not cmd.is_tick(each) for each in commands):
+        if any(map(_is_write, _intact_entries(db, committed, LAST_ENTRY))):
             logger.warning(
                 "the last writes in %s are left out, because its node had not learned whether they were committed. "
                 "Another member may know, and `replidict recover` keeps them",
@@ -448,6 +447,15 @@ class _NodeContents(Contents):
                 return _load_table(db, applied)
         except (KeyError, schema.Damage, *FAILURES) as error:
             raise StorageError(f"{self._path / FILE_NAME}: can't be read: {error}") from error
+
+
+def _is_write(entry: Entry) -> bool:
+    """Whether a log entry may have a program's write, and not only upkeep such as closing a session."""
+    try:
+        command = cmd.decode(entry.command)
+    except ValueError:  # a newer release wrote it
+        return True
+    return isinstance(command, cmd.Batch) and any(map(cmd.count_writes, command.operations))
 
 
 def _is_only_member(metadata: dict[str, Any]) -> bool:

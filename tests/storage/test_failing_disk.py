@@ -415,19 +415,22 @@ def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
     assert run("restore", tmp_path / "copy", tmp_path / "other").exit_code == 0
 
 
-def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, caplog):
+@pytest.mark.parametrize("undecided", [put("k", 3), cmd.CloseSession(1)], ids=["write", "upkeep"])
+def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, monkeypatch, undecided):
     """Its log doesn't say that this is committed, but its mark does. A warning tells of the writes after that."""
+    logger = Mock()
+    monkeypatch.setattr("replidict.archive.sources.logger", logger)
     with rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
         node.put("k", 1)
         node.store.flush()
         node.append(put("k", 2))
         node.store.commit()
         node.store.file.note_applied(node.log.last_index)
-        node.append(put("k", 3))
+        node.append(undecided)
         node.store.commit()
         killed = image(tmp_path / "n", tmp_path / "killed")
     assert Archive(killed).at()["k"] == 2
-    wait_until(lambda: "whether they were committed" in caplog.text, "the reader warns")
+    assert ("whether they were committed" in str(logger.warning.call_args)) is isinstance(undecided, cmd.Put)
 
 
 def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
