@@ -28,6 +28,7 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
+from replidict.runtime.memory import release_freed_memory
 from replidict.storage import log, schema
 from replidict.storage.disk_space import COMMIT_BYTES, HEADROOM
 from replidict.storage.high_water_mark import HighWaterMark
@@ -197,7 +198,10 @@ class Store:
 
     def _read_state(self) -> LoadedState:
         self.journal.load()
-        return load_state(self.file.db, self.applied, journal=self.journal.overwrites)
+        state = load_state(self.file.db, self.applied, journal=self.journal.overwrites)
+        if self.journal.rows:  # reading the journal has left holes in the heap
+            release_freed_memory()
+        return state
 
     def preload(self) -> None:
         """Read and check the state in the tables now, and keep it for `load_into`. Raises `StorageError`."""
@@ -519,7 +523,7 @@ class Store:
         """Measure the free space on the disk, and return how many bytes of values can still be stored. If that is not
         well above `needed`, each `LogKeeper` may first delete files of its own. Raises `StorageError`."""
         is_wal_reusable = self._wal_copied and not self._has_written_since_tidy()
-        with self.file.errors("read"):
+        with self.file.errors("measure the free space"):
             return self.file.space.measure(
                 needed, self.table.bytes_behind, self._give_way, log_reusable=is_wal_reusable
             )

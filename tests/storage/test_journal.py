@@ -202,12 +202,14 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
 
 
 def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
-    """Apart from the values, which it shares with the dict. An object for each number would take 250 bytes a key."""
+    """Apart from the values, which it shares with the dict, and also while it is merged. An object for each number
+    would take 250 bytes a key."""
     crashed, _ = in_mid_merge
     with rig(image(crashed, tmp_path / "node")) as one:
         tracemalloc.start()
         try:
             one.store.journal.load()
+            one.store.journal.merge_step(1)
             used, _ = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()

@@ -20,13 +20,14 @@ Rules:
 
 from __future__ import annotations
 
+import heapq
 import sqlite3
 from array import array
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Container, Generator, Iterable
+from collections.abc import Container, Generator, Iterable, MutableSequence
 from contextlib import closing
-from itertools import accumulate, chain, filterfalse
+from itertools import accumulate, chain, filterfalse, groupby
 from typing import NamedTuple
 
 import msgspec
@@ -100,8 +101,8 @@ class Overwrites(msgspec.Struct, array_like=True):
         return self.deadlines.get(position)
 
     def positions(self) -> Iterable[int]:
-        """Return the position of each key that is mentioned, once."""
-        return chain(self.values, filterfalse(self.values.__contains__, self.deadlines))
+        """Return the position of each key that is mentioned, once, in ascending order."""
+        return sorted(chain(self.values, filterfalse(self.values.__contains__, self.deadlines)))
 
     def absorb(self, later: Overwrites) -> None:
         """Add the content of a later record."""
@@ -137,7 +138,7 @@ class _Packed:
     """The content of some records, in arrays. It can't be changed, but takes a fifth of the memory."""
 
     def __init__(self, content: Overwrites) -> None:
-        self.positions = array("q", sorted(content.positions()))
+        self.positions = array("q", content.positions())
         nothing = NewValue(b"", 0, 0)
         rows = [content.value_at(at) or nothing for at in self.positions]
         self._values = [row.value for row in rows]
@@ -185,7 +186,7 @@ class _AfterRestart(Overwrites, kw_only=True):
 
     @override
     def positions(self) -> Iterable[int]:
-        return {*Overwrites.positions(self), *self.earlier.positions}
+        return (at for at, _ in groupby(heapq.merge(Overwrites.positions(self), paced(self.earlier.positions))))
 
 
 _decode = msgspec.msgpack.Decoder(Overwrites).decode
@@ -272,7 +273,7 @@ class _Merge(NamedTuple):
 
     end: int
     """It covers the records before this number."""
-    positions: list[int]
+    positions: MutableSequence[int]
     """The keys that it has yet to write, in descending order."""
     later: Overwrites
     """The content of the records from `end` on."""
@@ -393,7 +394,8 @@ class RowJournal:
         many pages of the state table that has changed."""
         overwrites = self.overwrites
         if self._merge is None:
-            positions = sorted(overwrites.positions(), reverse=True)
+            positions = array("q", overwrites.positions())
+            positions.reverse()
             self._merge = _Merge(self.end, positions, Overwrites())
             keep_alive()
         if not self._merge.positions:
@@ -404,7 +406,7 @@ class RowJournal:
         put(self._db, *_MERGE_DEADLINES, overwrites.deadline_rows(piece))
         return pages
 
-    def _next_piece(self, positions: list[int], most_rows: int) -> tuple[list[int], int]:
+    def _next_piece(self, positions: MutableSequence[int], most_rows: int) -> tuple[list[int], int]:
         """Remove the positions for one step from the list. Returns them, and roughly how many pages they are on. Rows
         that are long or far apart change more pages, so the step takes fewer of them."""
         rows_a_page = max(PAGE_ROWS * ROW_BYTES // max(self._bytes // self.rows, ROW_BYTES), 1)
