@@ -25,7 +25,7 @@ from replidict.errors import ReplidictError, StorageError, printable
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Call
 from replidict.status import Status
-from replidict.storage.atomic_files import read_small_file, remove, write_atomically
+from replidict.storage.atomic_files import remove, write_atomically
 
 TAKEN = "taken"
 
@@ -56,7 +56,7 @@ class FounderCheck:
         self._wait_until: float | None = None
         self._with_entries: set[str] = set()  # the members of this cluster that have answered that they have entries
         # Other threads read these, so they are replaced, never changed.
-        self.taken = self._read_taken()
+        self.taken = frozenset() if self._is_needless() else self._read_taken()
         """The addresses at which another cluster was found."""
         self.awaited = frozenset(engine.peers)
         """The addresses for which the founder is still waiting (rule 2)."""
@@ -158,7 +158,12 @@ class FounderCheck:
 
     def _read_taken(self) -> frozenset[str]:
         """Return the addresses that were taken in the last run, without those that a corrected list has dropped."""
-        listed = read_small_file(self._path).decode(errors="replace").split()
+        try:
+            listed = self._path.read_text(encoding="utf-8", errors="replace").split()
+        except FileNotFoundError:
+            return frozenset()
+        except OSError as error:  # going on without the list could found a second cluster
+            raise StorageError(f"{self._path}: can't be read: {error}. Check the disk, and open it again") from error
         return frozenset(self._engine.peers.keys() & listed)
 
     def objection(self) -> str | None:

@@ -17,6 +17,12 @@ DISK_ADVICE = (
 )
 """What to do about a disk that fails, is full, or is not writable."""
 
+FULL_ADVICE = (
+    "Its disk is full. Make room until `df` shows 16 MiB as available, then open it again: what was acknowledged is "
+    "there."
+)
+"""What to do if a node has no room to start. Freeing that much may not be enough, if root has used its own reserve."""
+
 MEMORY_ADVICE = "Give the process more memory, then open it again: what was acknowledged is there."
 """What to do when a process is out of memory."""
 
@@ -89,7 +95,8 @@ def is_damage(error: BaseException) -> bool:
 def is_unreadable(error: BaseException) -> bool:
     """Whether this error of a reader means that a part of a file is lost: it is damaged, or the disk can't read it.
     File systems with checksums report a flipped bit as an error of the disk."""
-    return is_damage(error) or is_io_error(error)
+    # SQLite's other I/O errors are about locks, its index and the like. A lack of memory or space causes these, too.
+    return is_damage(error) or (isinstance(error, OSError) and is_io_error(error))
 
 
 def is_io_error(error: BaseException) -> bool:

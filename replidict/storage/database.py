@@ -23,7 +23,7 @@ from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
-from replidict.storage.damage import DISK_ADVICE, FAILURES, damaged, is_damage, is_unreadable, sqlite_code
+from replidict.storage.damage import DISK_ADVICE, FAILURES, FULL_ADVICE, damaged, is_damage, is_unreadable, sqlite_code
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
     check_wal,
@@ -275,4 +275,13 @@ def refusing(file: Path, means_damage: Callable[[BaseException], bool] = is_dama
     except FAILURES as error:
         if means_damage(error):
             raise damaged(file, f"can't be opened: {error}") from error
-        raise StorageError(f"{file}: can't be opened: {error}. {DISK_ADVICE}") from error
+        raise StorageError(f"{file}: can't be opened: {error}. {_advice(file.parent)}") from error
+
+
+def _advice(directory: Path) -> str:
+    """Return what to do about a file that can't be opened. SQLite may call a full disk an I/O error."""
+    with suppress(OSError):
+        free, _ = disk_space.reserve_of(directory)
+        if free == 0:
+            return FULL_ADVICE
+    return DISK_ADVICE

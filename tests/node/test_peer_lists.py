@@ -13,9 +13,11 @@ from typing import Any
 
 import pytest
 
-from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict
+from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict, StorageError
+from replidict.node.founder_check import TAKEN
 from replidict.server import peer_lists
 from tests.support.clusters import Dict, free_addresses, leader_of, node_of, wait_until
+from tests.support.platforms import needs_linux
 from tests.support.wire import SECRET
 
 Start = Callable[..., Dict]
@@ -155,3 +157,12 @@ def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytes
             questions = node_of(d).founder_check._calls
             wait_until(lambda: address in questions, "it asks")
         assert questions[address].done()
+
+
+@needs_linux("a file that can't be read")
+def test_a_founder_that_cannot_read_which_addresses_are_taken_does_not_start(tmp_path: Path) -> None:
+    """It would found a second cluster while the first is silent."""
+    own, other = free_addresses(2)
+    (tmp_path / TAKEN).symlink_to("/proc/self/mem")
+    with pytest.raises(StorageError, match="taken: can't be read"):
+        ReplicatedDict(tmp_path, address=own, peers=[other])

@@ -24,7 +24,7 @@ from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
 from replidict.machine import commands as cmd
 from replidict.protocol.failures import pack, unpack
-from replidict.storage import high_water_mark, offline, schema, scrubber, write_ahead_log
+from replidict.storage import disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
@@ -129,6 +129,51 @@ def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monk
             d.add_peer(other, voter=False)
     assert isinstance(in_flight.value, OutcomeUnknown)
     assert type(unpack(*pack(in_flight.value))) is type(in_flight.value)
+
+
+def test_a_read_error_in_the_write_ahead_log_is_damage_at_the_start(tmp_path, monkeypatch):
+    """So a member repairs itself."""
+    with rig(tmp_path / "n") as node:
+        node.put("k", 1)
+        path = image(tmp_path / "n", tmp_path / "killed")
+    open_file = Path.open
+
+    class BadSectors(FileIO):
+        read = Mock(side_effect=FAILED)
+
+    def open_on_bad_disk(file, *args, **kwargs):
+        return BadSectors(file) if file.name == WAL else open_file(file, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "open", open_on_bad_disk)
+    with pytest.raises(DamagedStorageError, match="Input/output error"):
+        connect(path / FILE_NAME, "fsync")
+
+
+@pytest.mark.parametrize("code", ["IOERR_READ", "IOERR_SHMMAP", "IOERR_SHMSIZE", "IOERR_LOCK", "CANTOPEN"])
+def test_only_a_failed_read_is_damage(tmp_path, code):
+    """A lack of memory, space, locks or descriptors must not make a sound member repair itself."""
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = getattr(sqlite3, f"SQLITE_{code}")
+    with rig(tmp_path) as node, pytest.raises(StorageError) as failure, node.store.file.errors("read"):
+        raise error
+    assert isinstance(failure.value, DamagedStorageError) is (code == "IOERR_READ")
+
+
+def test_a_failed_measurement_is_no_damage(tmp_path, monkeypatch):
+    """It says nothing about the files."""
+    with rig(tmp_path) as node:
+        monkeypatch.setattr(disk_space.DiskSpace, "measure", Mock(side_effect=FAILED))
+        with pytest.raises(StorageError, match="measure the free space") as failure:
+            node.store.measure()
+    assert not isinstance(failure.value, DamagedStorageError)
+
+
+def test_a_start_without_room_says_that_the_disk_is_full(stopped, monkeypatch):
+    """If root has filled the disk, the ballast yields nothing, and SQLite reports an I/O error."""
+    monkeypatch.setattr(disk_space, "reserve_of", lambda directory: (0, disk_space.RESERVE))
+    monkeypatch.setattr(sqlite3, "connect", Mock(side_effect=sqlite3.OperationalError("disk I/O error")))
+    with pytest.raises(StorageError, match=r"Its disk is full\. Make room"):
+        connect(stopped / FILE_NAME, "fsync")
 
 
 # -- the write-ahead log -----------------------------------------------------------------------------------------------
