@@ -28,7 +28,7 @@ from difflib import get_close_matches
 from inspect import signature
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from typing_extensions import override
 
@@ -211,7 +211,9 @@ class _FileSystem:
             from replidict.archive.sftp import SftpDriver
 
             server = fsspec.utils.infer_storage_options(self._url)
-            return SftpDriver(server["host"], **{"port": server.get("port", 22)} | options), server["path"]
+            is_ipv6 = server["host"].startswith("[")  # fsspec keeps the bracket, and may take a part for the port
+            host = urlsplit(self._url).hostname if is_ipv6 else server["host"]
+            return SftpDriver(host, **{"port": server.get("port", 22)} | options), server["path"]
         if fsspec.get_filesystem_class(self.protocol).async_impl:
             options["loop"] = driver_loop()
         if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):

@@ -108,6 +108,13 @@ def test_the_spelling_of_a_host_does_not_matter(known_hosts, host, listed):
     assert "has changed" in outcome(known_hosts, f"[{listed}]:{{port}} {{other}}", host=host)
 
 
+def test_a_server_may_have_an_ipv6_address(known_hosts):
+    """It is listed as ssh would list it."""
+    with sftp_server(known_hosts.parent, keys=[KEY], ipv6=True) as (url, _):
+        assert place_at(url).folders() == []
+    assert known_hosts.read_text() == f"[::1]:{urlsplit(url).port} {public(KEY)}\n"
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_file_from_powershell_counts(known_hosts, encoding):
     """That is what `ssh-keyscan HOST > known_hosts` may write there."""

@@ -143,7 +143,7 @@ class _Files(paramiko.SFTPServerInterface):
 
 
 @contextmanager
-def sftp_server(root: Path, port: int = 0, keys=()) -> Iterator[tuple[str, list[paramiko.Transport]]]:
+def sftp_server(root: Path, port: int = 0, keys=(), ipv6=False) -> Iterator[tuple[str, list[paramiko.Transport]]]:
     """Serve a folder, by default with a new host key. Yields the URL of its subfolder `dict`, and all connections."""
     sessions = []
     keys = keys or [paramiko.ECDSAKey.generate()]
@@ -159,12 +159,13 @@ def sftp_server(root: Path, port: int = 0, keys=()) -> Iterator[tuple[str, list[
 
     is_stopping = threading.Event()
     thread = threading.Thread(target=serve)
-    with socket.create_server(("127.0.0.1", port)) as listener:
+    host, family = ("[::1]", socket.AF_INET6) if ipv6 else ("127.0.0.1", socket.AF_INET)
+    with socket.create_server((host.strip("[]"), port), family=family) as listener:
         listener.settimeout(0.05)
         thread.start()
         options = "look_for_keys=false&allow_agent=false&timeout=1m"
         try:
-            yield f"sftp://me:p%40ss%2Fword@127.0.0.1:{listener.getsockname()[1]}/dict?{options}", sessions
+            yield f"sftp://me:p%40ss%2Fword@{host}:{listener.getsockname()[1]}/dict?{options}", sessions
         finally:
             is_stopping.set()
             thread.join()
