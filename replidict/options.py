@@ -223,7 +223,7 @@ class Options:
                 f"Options(archive_retain={number}) means {number} seconds, so all older history is deleted: give "
                 f"timedelta(days={number}) or timedelta(seconds={number})",
                 UserWarning,
-                stacklevel=4,
+                stacklevel=1,  # Python would print the caller's line, which may have a secret
             )
 
     @property

@@ -19,7 +19,7 @@ _REMOTE = re.compile(
     \s* (?:
         [^/\\:]+ @ (?P<after_user> [\w.-]+: | \[[\w:.%]+\]: )  # user@host:path
         | (?! [^:]* (?<![\d.]) \d\d:[0-5]\d (?!\d) )  # not a time, as in backup-14:05
-          (?! (?:[^:]*|\[.*\]) :\d+ (?:[._-]|$) )  # not named after a node or a time, as in 10.0.0.1:7400-copy
+          (?! (?:[^:]*|\[.*\]) :\d{1,5} (?:[._-]|$) )  # not named after a node or a time, as in 10.0.0.1:7400-copy
           (?P<host> :?[\w.+-]{2,}: | \[[\w:.%]+\]: )  # host:path or s3:bucket, but not a drive
         | (?P<share> \\\\[\w.-]+\\ )  # a share of Windows, on another system
     )

@@ -22,6 +22,7 @@ has_colons = pytest.mark.skipif(sys.platform == "win32", reason="a file name can
     [
         "sesame@vault:/srv", "sftp:me@vault:/srv", "me:sesame@vault:/srv", "s3:bucket", "s3:/bucket", "vault:",
         "10.0.0.12:22/srv", "me@[::1]:srv", ":s3:bucket", " s3:bucket", Path("s3://me:sesame@bucket"),
+        "s3:123456789012-backups",
     ],
 )  # fmt: skip
 def test_the_forms_of_other_tools_look_remote(location):

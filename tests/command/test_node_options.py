@@ -91,10 +91,10 @@ def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, f
 
 
 def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
-    """The warning points at the program's line."""
+    """The warning doesn't point at the program's line, which Python would print with its `secret=`."""
     with pytest.warns(UserWarning, match=r"7 seconds.*give timedelta\(days=7\)") as warned:
         assert Options(archive_retain=7) == Options(archive_retain=timedelta(seconds=7))
-    assert [each.filename for each in warned] == [__file__]
+    assert len(warned) == 1 and warned[0].filename != __file__
 
 
 @pytest.mark.parametrize(
