@@ -239,6 +239,18 @@ def test_a_clock_that_was_behind_lets_no_key_expire_in_a_revert(d, behind):
     assert 3000 < d.ttl("session") <= 3601
 
 
+def test_a_revert_counts_a_ttl_from_stamps_up_to_a_minute_before_the_snapshot(d):
+    """A snapshot has the time at which it was complete, so the next writes may be older. But steps don't add up."""
+    d.set("session", 1, ttl=3600)
+    runner_of(d).parts.automatic._take()
+    write_at(d, *((time.time() - behind - NOON.timestamp(), behind) for behind in range(50, 650, 50)))
+    past = Archive(runner_of(d).path).at()
+    assert past._state._base.time
+    del d["session"]
+    d.revert(past)
+    assert 3300 < d.ttl("session") <= 3551
+
+
 def test_a_choice_among_the_histories_of_several_nodes_is_named(d, tmp_path, caplog):
     """Without the database, only the times of their folders say which one is the latest."""
     write_at(d, *((seconds, seconds) for seconds in range(20)))
