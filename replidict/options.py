@@ -110,8 +110,9 @@ class Options:
         archive_interval: With `archive`, how often changes are uploaded, in seconds. If all machines are lost, at most
             this much is missing, plus the time of one upload.
         archive_retain: With `archive`, how far back the archive reaches, in seconds. Older files are deleted, but never
-            the newest snapshot and its log. So a deleted value can stay a day longer, or until the next write if the
-            dict is idle. The longest pause in the writes doesn't count, because a clock that jumps looks the same.
+            the newest snapshot and its log. So a deleted value can stay a day longer, about twice as long if writes are
+            rare, or until the next write if the dict is idle. The longest pause in the writes doesn't count, because a
+            clock that jumps looks the same.
         max_feature_level: The feature level above which the cluster doesn't rise while this node is a member. With 6,
             every node can be rolled back to release 0.6.0, and with 5 also to 0.5.0. None means no limit. It can't
             lower a level that the cluster has already reached.

@@ -483,8 +483,10 @@ class Uploader:
             self._prune(part)  # the archive may have failed because it is full
 
     def _prune(self, part: ArchivePlace) -> None:
+        base = self._oldest_needed(part)
+        self._small = [each for each in self._small if each[0].last > base]  # or merging would bring them back
         needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
-        needless += _expired(self._files, self._oldest_needed(part))
+        needless += _expired(self._files, base)
         needless += _merged(self._files, self._now() - self._every(READERS_GRACE))
         deadline = clock() + max(self._options.archive_interval / 2, 1.0)
         for name in dict.fromkeys(needless):

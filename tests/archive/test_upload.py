@@ -219,6 +219,15 @@ def test_days_of_uploads_keep_the_archive_small(archive, node):
     assert reached == between(reached[0], number) and 4 * 360 <= len(reached) <= 5 * 360 + 2
 
 
+def test_merging_brings_back_nothing_that_was_pruned(archive, node):
+    """With rare writes, the first small segments are deleted before there are enough to merge."""
+    uploader = node.uploader(archive, archive_retain=4 * HOUR)
+    for number in range(1, upload.MERGE_AFTER + 2):
+        uploader.upload(node.write(seconds=2 * HOUR))
+        uploader.tidy()
+        assert min(number, 3) <= len(restorable(archive, node)) <= 5, number
+
+
 def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
     """It uploads nothing, however long the dict is idle, and removes what a killed uploader has left."""
     uploader = node.uploader(archive, archive_retain=HOUR)
