@@ -29,6 +29,7 @@ from replidict.storage.write_ahead_log import (
     check_wal,
     expected_size,
     forget_size,
+    index_lock,
     log_bytes,
     presize,
     wal_of,
@@ -104,7 +105,7 @@ def connect(
     # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
     has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
-    with refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
+    with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
         free, reserve = disk_space.reserve_of(file.parent)
         if free - disk_space.ballast_size(file.parent) < reserve:
             # Even reading needs room for SQLite's index. `Store` takes back the rest.

@@ -46,6 +46,7 @@ import sqlite3
 import struct
 import sys
 import tempfile
+import threading
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
@@ -56,7 +57,7 @@ from pathlib import Path
 from typing import BinaryIO, Literal
 
 from replidict.errors import StorageError
-from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.fork_hooks import in_forked_child, open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
     FSYNC_STOPS_IN_CACHE,
@@ -275,19 +276,34 @@ def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int
 
 _BLOCK = 4096  # how much of a file is given up after a read error
 
+_index_locks: dict[str, threading.RLock] = {}
+in_forked_child(_index_locks.clear)
+
+
+def index_lock(file: Path) -> threading.RLock:
+    """Return the lock that a thread holds while it opens a node's file, and while it reads that of a killed node.
+
+    All connections of a process share the index that the first one has opened. That of such a reader is read-only, or
+    is removed afterwards, so no other connection may get it.
+    """
+    return _index_locks.setdefault(os.path.realpath(file), threading.RLock())
+
 
 @contextmanager
 def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.Connection]:
     """Open a node's file in autocommit mode, and leave its directory as it is. The node may be running, unless the
     caller `has_lock`. Raises `StorageError`, `OSError` or `sqlite3.Error`."""
-    with ExitStack() as ends:
+    with ExitStack() as alone, ExitStack() as ends:
+        alone.enter_context(index_lock(file))
         if size_of(file) < _SECTOR or not wal_of(file).exists():
             uri = immutable_uri(file)
         elif not has_lock and is_locked(file.parent):
             uri = f"{sqlite_uri(file)}?mode=ro"
+            alone.close()
         else:
             uri = _uri_after_crash(file, ends, has_lock=has_lock)
         if uri == immutable_uri(file):
+            alone.close()
             ends.enter_context(_unchanged(file))
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             yield db

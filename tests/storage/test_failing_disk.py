@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from io import FileIO
 from pathlib import Path
@@ -27,6 +28,7 @@ from replidict.protocol.failures import pack, unpack
 from replidict.storage import disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of
+from replidict.storage.directory_lock import is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
 from tests.support.clusters import wait_until
@@ -492,6 +494,21 @@ def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
     with pytest.raises(StorageError, match="has changed while") as changed:
         offline.find_damage(stopped)
     assert has_vanished(changed.value)
+
+
+def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
+    """SQLite would give the node the reader's index, which can't be written."""
+    with ReplicatedDict(tmp_path / "n") as d:
+        write_orders(d)
+        killed = image(tmp_path / "n", tmp_path / "killed")
+    (killed / f"{FILE_NAME}-shm").write_bytes(bytes(32768))
+    with ThreadPoolExecutor(1) as pool:
+        with write_ahead_log.reading_database(killed / FILE_NAME) as db:
+            schema.format_of(db)
+            content = pool.submit(content_of, killed)
+            wait_until(lambda: content.done() or is_locked(killed), "the node is being opened")
+            assert not wait([content], 0.3).done, content.exception()
+        assert content.result() == ORDERS
 
 
 def test_a_reader_without_a_temporary_directory_says_so(tmp_path, monkeypatch):
