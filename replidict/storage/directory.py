@@ -15,7 +15,7 @@ import sqlite3
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -56,6 +56,9 @@ A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
 
 _ID = re.compile(b"[0-9a-f]{32}")
+_LOOKS = 3  # how often a lookup reads a file that keeps changing
+
+T = TypeVar("T")
 
 
 class InitialState(NamedTuple):
@@ -217,34 +220,39 @@ def member_of(path: Path) -> str | None:
 
 def identity_of(path: Path) -> schema.Identity | None:
     """Like `member_of`, but return the node's ids, too."""
-    file = path / FILE_NAME
-    if not file.exists():
-        return None
-    try:
-        with reading_database(file) as db:
-            (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
-            return msgspec.msgpack.decode(data, type=schema.Identity)
-    except (StorageError, sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
-        return None
+
+    def read(db: sqlite3.Connection) -> schema.Identity:
+        (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
+        return msgspec.msgpack.decode(data, type=schema.Identity)
+
+    return _look_up(path, read)
 
 
 def level_of(path: Path) -> int:
     """Return the feature level of the file in a directory, or 0 if it can't be read. This does not lock it."""
-    try:
-        with reading_database(path / FILE_NAME) as db:
-            return schema.FileFormat(db).level
-    except (StorageError, sqlite3.Error, OSError):
-        return 0
+    return _look_up(path, lambda db: schema.FileFormat(db).level) or 0
 
 
 def size_limit_of(path: Path) -> int | None:
     """Return the `max_dict_bytes` that the file in a directory records, if any. This does not lock the directory."""
-    try:
-        with reading_database(path / FILE_NAME) as db:
-            row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
-            return None if row is None else decode_limit(row[0]).bytes
-    except (StorageError, sqlite3.Error, OSError, TypeError, msgspec.MsgspecError):
-        return None
+
+    def read(db: sqlite3.Connection) -> int | None:
+        row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
+        return None if row is None else decode_limit(row[0]).bytes
+
+    return _look_up(path, read)
+
+
+def _look_up(path: Path, read: Callable[[sqlite3.Connection], T]) -> T | None:
+    """Call `read` with the file in a directory, and again if a node changes it meanwhile. Returns None if it fails."""
+    for _ in range(_LOOKS):
+        try:
+            with reading_database(path / FILE_NAME) as db:
+                return read(db)
+        except (StorageError, sqlite3.Error, OSError, TypeError, msgspec.MsgspecError) as error:
+            if not isinstance(error.__cause__, FileNotFoundError):
+                break
+    return None
 
 
 def read_note(path: Path) -> str:

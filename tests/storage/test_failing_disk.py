@@ -27,7 +27,7 @@ from replidict.machine import commands as cmd
 from replidict.protocol.failures import pack, unpack
 from replidict.storage import disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
-from replidict.storage.directory import FILE_NAME, identity_of
+from replidict.storage.directory import FILE_NAME, identity_of, level_of
 from replidict.storage.directory_lock import is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
@@ -494,6 +494,21 @@ def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
     with pytest.raises(StorageError, match="has changed while") as changed:
         offline.find_damage(stopped)
     assert has_vanished(changed.value)
+
+
+def test_a_lookup_is_repeated_if_the_node_runs_meanwhile(stopped, monkeypatch):
+    """Otherwise a command would take the dict for unreadable, or for one of the oldest feature level."""
+    level = level_of(stopped)
+    file_format = schema.FileFormat
+
+    def after_a_run(db):
+        monkeypatch.setattr(schema, "FileFormat", file_format)
+        with ReplicatedDict(stopped) as d:
+            d["k"] = bytes(100_000)
+        return file_format(db)
+
+    monkeypatch.setattr(schema, "FileFormat", after_a_run)
+    assert level_of(stopped) == level > 0
 
 
 def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
