@@ -214,7 +214,7 @@ def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
         finally:
             tracemalloc.stop()
         value = one.store.journal.overwrites.value_at(1).value
-        assert used / one.store.journal.rows - sys.getsizeof(value) < 80
+        assert used / one.store.journal.rows - sys.getsizeof(value) < 65
 
 
 def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):
