@@ -62,6 +62,14 @@ def hash_keys(rows: Iterable[tuple[int, bytes, bytes | None, int]]) -> int:
     )
 
 
+def _hash_changes(keys: list[bytes], changes: list[KeyChange], value: str, revision: str) -> int:
+    """Return the sum of the hashes of the rows before or after some changes. `value` and `revision` name the fields."""
+    positions = map(attrgetter("position"), paced(changes))
+    values = map(attrgetter(value), changes)
+    revisions = map(attrgetter(revision), changes)
+    return hash_keys(zip(positions, keys, values, revisions, strict=True))
+
+
 def session_hash(number: int, session: Session) -> int:
     """Hash a session, including its cached results."""
     replies = [(sequence, [_without_message(result) for result in results]) for sequence, results in session.replies]
@@ -165,13 +173,8 @@ class StateDigest:
         last = dict(zip(positions, changes, strict=True))
         first = dict(zip(reversed(positions), reversed(changes), strict=True))
         keys = [change.key for change in paced(last.values())]
-        for sign, rows, value, revision in (
-            (1, [*last.values()], "value", "revision"),
-            (-1, [*map(first.__getitem__, last)], "previous", "previous_revision"),
-        ):
-            values = map(attrgetter(value), paced(rows))
-            revisions = map(attrgetter(revision), rows)
-            self._keys += sign * hash_keys(zip(last, keys, values, revisions, strict=True))
+        self._keys += _hash_changes(keys, [*last.values()], "value", "revision")
+        self._keys -= _hash_changes(keys, [*map(first.__getitem__, last)], "previous", "previous_revision")
         self._keys &= _MASK
 
     def _settle_system_rows(self) -> None:

@@ -215,7 +215,6 @@ class Store:
             self._preloaded = None
             machine.restore(state or self._read_state())
         self._machine = machine
-        self.table.digest_is_slow = machine.digest_is_slow
 
     def finish_opening(self) -> None:
         """Finish the edits that the last run left unfinished, and delete damaged entries that are no longer needed.
@@ -349,9 +348,10 @@ class Store:
         self.file.space.unmeasured -= COMMIT_BYTES  # this commit uses up some of the room that was last measured
         if self.file.space.is_exhausted:  # the write-ahead log can't grow
             self.checkpoint()
+        is_digest_slow = self._machine is not None and self._machine.digest_is_slow()
         with self.file.writing():
             with self.file.transaction():
-                applied = self.table.write_small_step(self.applied)
+                applied = self.table.write_small_step(self.applied, with_digest=not is_digest_slow)
                 self._put_applied(applied)
                 self._compact()
             self.table.written()

@@ -259,8 +259,6 @@ class StateTable:
         """The rows of `kept` that the metadata `unfinished` lists for deletion."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
-        self.digest_is_slow: Callable[[], bool] = lambda: False
-        """Whether the state machine would take long to compute its digest (rule 6)."""
 
     @property
     def gathered(self) -> Iterator[Changes]:
@@ -331,12 +329,12 @@ class StateTable:
 
     # -- how much a step writes -------------------------------------------------------------------------------------
 
-    def write_small_step(self, applied: schema.Applied) -> schema.Applied:
+    def write_small_step(self, applied: schema.Applied, *, with_digest: bool) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
-        back within its limits, if `MAX_STEP_BYTES` allows that. Given the tables' `Applied`, returns the new one."""
+        back within its limits, if `MAX_STEP_BYTES` allows that. Given the tables' `Applied`, returns the new one.
+        `with_digest` says whether the state machine can compute its digest quickly (rule 6)."""
         excess_rows = self._rows - self._most_rows()
         excess_bytes = self.bytes_behind - self.most_bytes
-        with_digest = not self.digest_is_slow()
         if with_digest and not applied.digest and not any(map(attrgetter("digest"), self._gathered)):
             latest = self._gathered[-1]
             latest.digest = latest.changes.digest()
