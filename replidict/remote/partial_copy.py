@@ -241,7 +241,8 @@ class PartialCopy(RemoteCopy):
         is_for_calls = self._has_replies or proposals.waiting or self.reads.new
         has_more = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
         self._has_replies = False
-        if is_for_calls and not has_more and self.clock() < self._due:  # rule 8
+        # A lost connection must end the era before the next batch is made (see `eras`).
+        if is_for_calls and not has_more and self.clock() < self._due and self._is_connected():  # rule 8
             self._was_short = True
             if proposals.waiting or proposals.unsent:
                 proposals.step()
@@ -262,13 +263,16 @@ class PartialCopy(RemoteCopy):
             due = -inf if self._needs_full_step or self._must_subscribe else super().idle_until()
             self._due = min(due, self.clock() + LONGEST_PAUSE)
             return self._due
-        connection = self.link.connection
-        if self._needs_full_step or connection is None or connection.dead:
+        if self._needs_full_step or not self._is_connected():
             self._due = -inf
         elif self.leases.due < self._due:  # a renewal has been answered
             self._due = self.leases.due
         has_calls = self.proposals.waiting or (self.reads.new and self.reads.waiting)
         return -inf if has_calls else self._due
+
+    def _is_connected(self) -> bool:
+        connection = self.link.connection
+        return connection is not None and not connection.dead
 
     @override
     def _hide_expired(self) -> bool:
