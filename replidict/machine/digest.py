@@ -55,11 +55,12 @@ def _hash(data: bytes) -> int:
 def hash_keys(rows: Iterable[tuple[int, bytes, bytes | None, int]]) -> int:
     """Return the sum of the hashes of these rows of (position, key, value, revision), except those without a value."""
     # Without the square, the sum would stay the same if two rows swapped their revisions.
-    return sum(
+    hashes = [
         (position * _POSITION + revision * _REVISION + crc32(value, crc32(key)) * _CONTENT) ** 2
         for position, key, value, revision in rows
         if value is not None
-    )
+    ]
+    return sum(hashes)
 
 
 def _hash_changes(keys: list[bytes], changes: list[KeyChange], value: str, revision: str) -> int:
@@ -172,7 +173,7 @@ class StateDigest:
         positions = [*map(attrgetter("position"), changes)]
         last = dict(zip(positions, changes, strict=True))
         first = dict(zip(reversed(positions), reversed(changes), strict=True))
-        keys = [change.key for change in paced(last.values())]
+        keys = [*map(attrgetter("key"), paced(last.values()))]
         self._keys += _hash_changes(keys, [*last.values()], "value", "revision")
         self._keys -= _hash_changes(keys, [*map(first.__getitem__, last)], "previous", "previous_revision")
         self._keys &= _MASK
@@ -186,7 +187,8 @@ class StateDigest:
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
-        self._settle_deleted(len(self._deleted))
+        while self._deleted:  # in parts, because the hashes take memory
+            self._settle_deleted(SETTLE_ROWS)
         self._settle_keys(len(self._changes))
         for number, session in self._changed_sessions.items():
             self._others -= self._sessions.pop(number, 0)

@@ -249,7 +249,8 @@ class Engine:
             replication.advance_commit_index()
         if state.last_applied < state.commit_index:
             self.apply()
-        replication.send_commit_index()
+        if state.peers or replication.commit_due < inf:
+            replication.send_commit_index()
 
     def _commit_to_disk(self) -> None:
         """Write all changes to disk, and send the messages that have waited for that. `Handover` is told how long the

@@ -81,6 +81,8 @@ class CachedLog:
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if the log does not have that entry."""
         memory = self._memory
+        if memory and index == self.last_index:  # most calls
+            return memory[-1].term
         if memory and memory[0].index <= index <= self.last_index:
             return memory[index - memory[0].index].term
         if index == self.start.index:
