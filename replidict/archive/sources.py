@@ -280,8 +280,8 @@ class _NodeContents(Contents):
             text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
             if not is_unreadable(error):
                 raise StorageError(
-                    f"{text}. To use the history without its newest changes, make a copy of the directory that lacks "
-                    "this file"
+                    f"{text}. Try again. To use the history without its newest changes, make a copy of the directory "
+                    "that lacks this file"
                 ) from error
             if self.damage is not None and isinstance(error, DamagedStorageError):
                 text = self.damage.text  # it is more exact

@@ -22,7 +22,7 @@ from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import drop_cached
-from replidict.storage.damage import is_damage, is_io_error
+from replidict.storage.damage import is_unreadable
 from replidict.storage.database import check_inside, path_of, refusing
 from replidict.storage.lost_files import FilesLostError
 
@@ -128,5 +128,4 @@ class FileCheck:
 
 def _blames_disk(error: Exception) -> bool:
     """Whether an error is due to damage or a failing disk, and not, for instance, to a lack of file descriptors."""
-    cause = error.__cause__ or error
-    return is_damage(cause) or is_io_error(cause)
+    return is_unreadable(error.__cause__ or error)

@@ -45,10 +45,11 @@ def memory_left() -> int | None:
 
 def release_freed_memory() -> None:
     """Make the C library return its free pages to the system. By itself, glibc keeps those amid pages in use."""
-    with suppress(ImportError, OSError, AttributeError, MemoryError):  # only glibc has this function
-        import ctypes
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError, AttributeError, MemoryError):  # only glibc has this function
+            import ctypes
 
-        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+            ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
 
 
 def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:

@@ -359,7 +359,7 @@ def _look_for_damage(path: Path) -> Finding | None:
         return Finding(f"{file}: {error}", may_lack_writes=False)
     except (StorageError, *FAILURES) as error:
         cause = (error.__cause__ or error) if isinstance(error, StorageError) else error
-        if not is_io_error(cause):
+        if not (isinstance(cause, sqlite3.Error | OSError) and is_unreadable(cause)):
             raise
         return Finding(f"{file}, or a file beside it, can't be read: {cause}", may_lack_writes=True)
     return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False) if store.needless_damage else None

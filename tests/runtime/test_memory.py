@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from replidict.runtime import memory
 from replidict.runtime.memory import cgroup_limits, memory_limit
 from tests.support.concurrency import run
 
@@ -70,3 +74,11 @@ def test_memory_that_is_used_is_not_left() -> None:
     )
     before, after = map(int, run(script).stdout.split())
     assert 200 < before < 400 and 99 <= before - after <= 102
+
+
+def test_outside_linux_no_c_library_is_asked_to_release_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Windows, `CDLL(None)` raises `TypeError`, and a killed node with a journal could not start."""
+    monkeypatch.setattr(memory, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(ctypes, "CDLL", Mock(side_effect=TypeError))
+    memory.release_freed_memory()
+    ctypes.CDLL.assert_not_called()

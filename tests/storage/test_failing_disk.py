@@ -24,6 +24,7 @@ from replidict.command.main import main
 from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
 from replidict.machine import commands as cmd
+from replidict.node import file_check
 from replidict.protocol.failures import pack, unpack
 from replidict.storage import disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
@@ -674,6 +675,19 @@ def test_a_damaged_structure_stops_the_node(stopped):
         wait_until(lambda: d.status().role == "stopped", "the node stops")
         with pytest.raises(DamagedStorageError, match=r"(?i)freelist"):
             d["k"] = 1
+
+
+@pytest.mark.parametrize("code", [sqlite3.SQLITE_IOERR_SHMMAP, sqlite3.SQLITE_IOERR_LOCK])
+def test_a_lack_of_resources_does_not_make_a_check_stop_the_node(stopped, monkeypatch, code):
+    """SQLite calls it an I/O error if it can't map its index, or get a lock."""
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = code
+    check = Mock(side_effect=error)
+    with ReplicatedDict(stopped) as d:
+        monkeypatch.setattr(file_check, "check_inside", check)
+        runner_of(d).parts.file_check.run()
+        d["k"] = 1
+    check.assert_called()
 
 
 def test_a_damaged_history_is_reported(stopped, monkeypatch, caplog):
