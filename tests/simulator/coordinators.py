@@ -101,10 +101,7 @@ class Coordinator:
             expiring = cmd.Expiring(cmd.Put(encode_key(key), encode("leased")), None, lease.id)
         elif self._count % 3 == 0:
             self._checks.promised(key, ttl)
-            for each in (ttl, 0.1):
-                fields = encode_key(key), encode(1), encode(0), milliseconds(each)
-                one = cmd.DatedIncrement(*fields, now_ms) if is_dated else cmd.IncrementExpiring(*fields)
-                node.proposals.submit(Write(one, 100, lambda: None))
+            self._count_twice(node, key, ttl, now_ms if is_dated else None)
             return
         else:
             self._checks.promised(key, ttl)
@@ -117,6 +114,21 @@ class Coordinator:
             else:
                 expiring = cmd.Transact([], [cmd.DatedPut(put, ttl_ms, None, now_ms + ttl_ms)])
         node.proposals.submit(Write(expiring, 100, lambda: None))
+
+    def _count_twice(self, node: DictCopy, key: str, ttl: float, now_ms: int | None) -> None:
+        """Create a counter, and increment it again with a short ttl, which must not replace the first."""
+
+        def increment(seconds: float) -> cmd.Operation:
+            fields = encode_key(key), encode(1), encode(0), milliseconds(seconds)
+            return cmd.IncrementExpiring(*fields) if now_ms is None else cmd.DatedIncrement(*fields, now_ms)
+
+        def on_answer() -> None:
+            if first.error is not None:  # the second increment may then create the counter, with its own ttl
+                self._checks.due.pop(key, None)
+
+        first = Write(increment(ttl), 100, on_answer)
+        node.proposals.submit(first)
+        node.proposals.submit(Write(increment(0.1), 100, lambda: None))
 
     def _ask(self, node: DictCopy) -> None:
         """Request a lock, or release or withdraw the current one."""
