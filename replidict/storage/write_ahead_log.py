@@ -322,7 +322,7 @@ def _unchanged(file: Path) -> Iterator[None]:
 
     try:
         yield
-    except Exception:
+    except Exception:  # mixed pages can cause any error, so report the change instead if there was one
         check()
         raise
     check()
