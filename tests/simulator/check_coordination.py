@@ -78,7 +78,7 @@ class CoordinationChecks:
         state = machine.node.machine
         for change in chain(*state._earlier_events, state._events):
             if change.kind == "expire":
-                self._gone(decode(change.key))
+                self._gone(decode(change.key), machine.time)
         locks = state.coordination.locks
         if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list):
             batch = cmd.decode(command)
@@ -101,12 +101,12 @@ class CoordinationChecks:
                     if not ticket.shared and not lock.permits:
                         self._latest[name] = max(self._latest.get(name, 0), ticket.token)
 
-    def _gone(self, key: object) -> None:
+    def _gone(self, key: object, now: float) -> None:
         due = self.due.pop(key, None)
         if due is not None:
             self.expired += 1
-            if self._cluster.loop.now < due - 1e-6:
-                raise Violation("never early", f"{key} is gone {due - self._cluster.loop.now:.4f} s before its time")
+            if now < due - 1e-6:
+                raise Violation("never early", f"{key} is gone {due - now:.4f} s before its time")
 
     def _fenced(self, operation: cmd.Fenced, result: cmd.Result) -> None:
         if isinstance(result, str):

@@ -66,6 +66,23 @@ def test_without_power_only_silence_tells() -> None:
         a_leader_without_power_is_missed_in_time(cluster)
 
 
+def test_a_disk_that_hangs_at_the_start_delays_the_first_step() -> None:
+    """A lone voter commits entries as it starts. Its clock must not go back afterwards, or keys would expire early."""
+    with new_cluster(1, 1, Options()) as cluster:
+        cluster.start()
+        machine = a_leader(cluster)
+        lease, _ = machine.node.leases.ask(900.0)  # to end this lease, the next process asks for a step as it starts
+        until(cluster, lambda: lease.granted, "the lease is granted")
+        machine.crash()
+        machine.next_hang = 2.0
+        began = cluster.loop.now
+        steps = []
+        machine.before_step = lambda node: steps.append(machine.time)
+        machine.start()
+        until(cluster, lambda: bool(steps), "it takes a step")
+        assert steps[0] >= began + 2.0
+
+
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("arguments", ["12, seconds=20", "6, seconds=5, nodes=3, connected=True"])
 def test_a_seed_gives_the_same_run_to_the_byte(arguments: str) -> None:

@@ -575,7 +575,8 @@ class Machine:
             return
         time = max(time, self._busy_until)
         if self._timer is not None:
-            if self._timer.action is not None and self._timer.time <= time:
+            # A step that was scheduled while the node was starting may be due before the start has ended.
+            if self._timer.action is not None and self._busy_until <= self._timer.time <= time:
                 return
             self._timer.cancel()
         self._timer = self.cluster.loop.at(time, self._step)
