@@ -854,10 +854,8 @@ class Proposals:
         del self._in_flight[outcome.sequence]
 
         if len(results) < len(batch.writes):  # the node has left out operations
-            self._refuse_values_left_out(batch, results)
-            was_oversized = len(results) < len(batch.writes)  # the only other cause (see `Forwarding.send`)
-            if was_oversized:
-                self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+            was_oversized = self._refuse_left_out(batch, results)
+            if was_oversized:  # all its writes are refused
                 return
 
         if batch.writes:
@@ -884,14 +882,22 @@ class Proposals:
             del self._in_flight[batch.sequence]
             self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {refusal.value}"))
 
-    def _refuse_values_left_out(self, batch: _Batch, results: list[cmd.Result]) -> None:
-        """If a batch has too few results because the disk was full, refuse its writes that store values, and remove
-        them from the batch. The node leaves those out if other processes have filled its disk (see
-        `AttachedProcesses`)."""
+    def _refuse_left_out(self, batch: _Batch, results: list[cmd.Result]) -> bool:
+        """Refuse the writes that the node has left out of a batch, and return whether the batch was oversized.
+
+        If other processes have filled the node's disk, it leaves out the writes that store values (see
+        `AttachedProcesses`). Those are removed from the batch, so that the others match `results`. If the batch is
+        oversized, the node leaves out all writes (see `Forwarding.send`).
+        """
         # An oversized batch has no results at all. So if there are some, the disk was the cause.
         was_disk_full = bool(results) or not self._consensus.forwarding.has_room(self._options.max_frame_bytes)
         if was_disk_full:
             batch.writes = self._without_values(batch.writes, largest=0)
+            others_have_results = len(results) >= len(batch.writes)
+            if others_have_results:
+                return False
+        self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+        return True
 
     def on_session_ended(self) -> None:
         """Forget a session that has been closed, for instance as the least recently used. The next write requests a new

@@ -534,12 +534,15 @@ class Superseded:
         self._waiting_since = -inf  # since when this node has had a valid notice and no leader (rule 2)
 
     def on_notice(self, notice: SupersedeRequest) -> None:
-        """Handle one of the notices that the founder of the new cluster keeps sending. This node stops for good if
-        it still has no leader after `LEADERLESS_TIMEOUTS` election timeouts. Until then it abstains from elections,
-        unless it has had a leader since it started.
+        """Handle one of the notices that the founder of the new cluster keeps sending. The first case that applies
+        decides what happens:
 
-        Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises
-        `RemovedError`, or `StorageError` if the note in its directory can't be written.
+        - This node does not trust the founder: raise `ReplidictError` (rule 5).
+        - It has had a leader within the last election timeout: log an error, and raise `ReplidictError` (rule 1).
+        - It has had notices and no leader for `LEADERLESS_TIMEOUTS` election timeouts: stop for good, by raising
+          `RemovedError`, or `StorageError` if the note in its directory can't be written (rule 2).
+        - It has had no leader since it started: abstain from elections while the notice is valid (rule 3).
+        - Otherwise, it may be between two leaders, and goes on as usual.
         """
         state = self._state
         now = state.clock()
@@ -547,17 +550,17 @@ class Superseded:
         timeout = state.options.election_timeout
         self._check_founder(notice)
         self._note_notice(now, led_at)
-        self._elections.abstain(until=now + NOTICE_VALID)  # or the old cluster might elect a leader again (rule 3)
+        self._elections.abstain(until=now + NOTICE_VALID)  # has no effect on a node that has had a leader
         has_leader = led_at is not None and now - led_at < timeout
-        if has_leader:  # the old cluster is alive, so the recovery was a mistake (rule 1)
+        if has_leader:  # the old cluster is alive, so the recovery was a mistake
             text = self._describe_two_clusters(notice)
             state.log_throttle.log("recoveries", now, text, logging.ERROR)
             raise ReplidictError(text)
         has_waited_enough = now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout
         if has_waited_enough:
             self._stop(notice)
-        if led_at is None:  # only a node that has had no leader since it started abstains
-            self._elections.step_down(state.term)  # give up any election that it has begun
+        if led_at is None:  # this node abstains, so it also gives up any election that it has begun
+            self._elections.step_down(state.term)
 
     def _note_notice(self, now: float, led_at: float | None) -> None:
         """Record that a notice has arrived. The wait for a leader starts over if the previous notice has expired, or if

@@ -227,6 +227,12 @@ class _StepSize(msgspec.Struct):
     bytes: int = 0
 
 
+def _is_mass_deletion(rows: int, command_bytes: int) -> bool:
+    """Whether commands of this total size have changed so many rows that they must have removed keys in bulk, for
+    instance by prefix. A command that names its keys takes at least one byte for each row."""
+    return rows > command_bytes
+
+
 class StateTable:
     """The tables `state`, `session` and `kept`, and the changes that are not written to them yet. Only the node's
     thread uses this class."""
@@ -282,9 +288,8 @@ class StateTable:
 
         if self._batches_to_wait:
             self._batches_to_wait -= 1
-        elif rows > GATHER_ROWS_AGAIN and rows > changes.bytes:
-            # So many rows with so few bytes are a mass deletion. Its step will be slow, too, so defer it: no write
-            # should have to wait for both.
+        elif rows > GATHER_ROWS_AGAIN and _is_mass_deletion(rows, command_bytes=changes.bytes):
+            # Applying it was slow, and its step will be, too. Defer the step, so that no write waits for both (rule 4).
             self._batches_to_wait = REST_ENTRIES
         self._update_due()
 
