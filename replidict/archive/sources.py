@@ -39,7 +39,7 @@ from replidict.storage.damage import FAILURES, is_unreadable
 from replidict.storage.database import check_format
 from replidict.storage.directory import DIVERGED, JOINING, SUPERSEDED, check_sqlite, read_note
 from replidict.storage.log import LAST_ENTRY, log_rows
-from replidict.storage.offline import Finding, find_damage
+from replidict.storage.offline import Finding, find_damage, out_of_memory
 from replidict.storage.state.state_table import load_state
 from replidict.storage.write_ahead_log import reading_database
 
@@ -293,6 +293,8 @@ class _NodeContents(Contents):
                     f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
                     "archive or a backup"
                 ) from error
+        except MemoryError as error:
+            raise out_of_memory(file) from error
         super().__init__(Folder(path), files)
         self.owner = owner
         self._warn()

@@ -50,7 +50,8 @@ from replidict.storage.write_ahead_log import reading_database, size_of, wal_of
 # 2. The directory's lock is taken in shared mode, so that no process opens the node in the meantime. A shared lock
 #    needs no permission to write.
 # 3. The file is checked in the same way as when the node starts. If it is damaged, everything that can still be read is
-#    returned, together with the first error.
+#    returned, together with the first error. An error that says nothing about the file, such as a lack of memory, is
+#    raised instead.
 
 
 @dataclass(frozen=True)
@@ -168,7 +169,7 @@ def check_is_node(path: Path) -> None:
 def inspect(path: Path, last: int = 0) -> Inspected:
     """Read the disk of a stopped node. `last` is the number of entries to return from the end of the log.
 
-    The caller must hold the directory's lock. Raises `StorageError` if nothing can be read.
+    The caller must hold the directory's lock. Raises `StorageError` if nothing can be read, or a check can't be made.
     """
     check_is_node(path)
     file = path / FILE_NAME
@@ -178,7 +179,8 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         damage = None
         needless_damage = None
         try:
-            check_outside(file, synced=not is_unsynced(path))
+            with _unwrapping_errors():
+                check_outside(file, synced=not is_unsynced(path))
         except StorageError as error:
             damage = str(error)
         sizes = [size_of(file), size_of(wal_of(file))]
@@ -196,8 +198,9 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             machine = StateMachine(DEFAULT_CODEC)
             if damage is None:
                 try:
-                    store = _checked_store(db, file, mark)
-                    store.load_into(machine)
+                    with _unwrapping_errors():
+                        store = _checked_store(db, file, mark)
+                        store.load_into(machine)
                     needless_damage = store.needless_damage and f"{file}: damaged: {store.needless_damage}"
                 except StorageError as error:
                     damage = str(error)
@@ -216,7 +219,9 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
         if damage is None and is_unreadable(error):
             raise damaged(file, f"can't be read: {error}") from error
-        raise StorageError(damage or f"{file}: can't be read: {error}") from error
+        raise StorageError(damage or f"{file}: can't be read: {error}. Try again") from error
+    except MemoryError as error:
+        raise out_of_memory(file) from error
     return Inspected(
         path=path,
         identity=identity,
@@ -249,6 +254,27 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     )
 
 
+@contextmanager
+def _unwrapping_errors() -> Iterator[None]:
+    """If a check in the block fails without finding damage, raise the error of SQLite or the system. The checks wrap
+    that error in a `StorageError` with advice for a node, which would make a reader suspect the disk."""
+    try:
+        yield
+    except DamagedStorageError:
+        raise
+    except StorageError as error:
+        # If blocks of `NodeFile.errors` are nested, the outer one makes the error its own cause.
+        cause = error.__context__ if error.__cause__ is error else error.__cause__
+        if isinstance(cause, sqlite3.Error | OSError | MemoryError):
+            raise cause from None
+        raise
+
+
+def out_of_memory(file: Path) -> StorageError:
+    """Return the error for a reader that has too little memory for a node's file."""
+    return StorageError(f"{file}: can't be read: out of memory. Give the process more memory, and try again")
+
+
 def _readable_mark(path: Path) -> HighWaterMark | None:
     """Like `read_mark`, but return None after a read error, which `check_outside` reports."""
     try:
@@ -275,7 +301,9 @@ def _addresses(db: sqlite3.Connection) -> dict[str, str]:
     try:
         rows = db.execute("SELECT name, data FROM fact WHERE name = 'pins'")
         return dict(schema.read_metadata(rows)["pins"].addresses)
-    except (KeyError, *FAILURES):
+    except (KeyError, *FAILURES) as error:
+        if not is_unreadable(error):
+            raise
         return {}
 
 
@@ -347,9 +375,10 @@ def _look_for_damage(path: Path) -> Finding | None:
         if is_running:  # it checks the rest itself, but it may be about to refuse its log
             check_log(file, synced=synced)
             return None
-        check_outside(file, synced=synced)
+        with _unwrapping_errors():
+            check_outside(file, synced=synced)
         mark = read_mark(path)
-        with reading_database(file) as db:
+        with reading_database(file) as db, _unwrapping_errors():
             db.execute("BEGIN")
             store = _checked_store(db, file, mark)
             check_rows(db, store.applied, nothing)
@@ -357,11 +386,10 @@ def _look_for_damage(path: Path) -> Finding | None:
         return Finding(error.finding, may_lack_writes=True)
     except schema.Damage as error:  # only in the state table
         return Finding(f"{file}: {error}", may_lack_writes=False)
-    except (StorageError, *FAILURES) as error:
-        cause = (error.__cause__ or error) if isinstance(error, StorageError) else error
-        if not (isinstance(cause, sqlite3.Error | OSError) and is_unreadable(cause)):
+    except (sqlite3.Error, OSError) as error:
+        if not is_unreadable(error):
             raise
-        return Finding(f"{file}, or a file beside it, can't be read: {cause}", may_lack_writes=True)
+        return Finding(f"{file}, or a file beside it, can't be read: {error}", may_lack_writes=True)
     return Finding(f"{file}: {store.needless_damage}", may_lack_writes=False) if store.needless_damage else None
 
 

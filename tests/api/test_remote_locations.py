@@ -32,6 +32,12 @@ def test_the_forms_of_other_tools_look_remote(location):
     assert "sesame" not in str(warned[0].message)
 
 
+def test_a_number_that_is_too_long_for_a_port_looks_remote():
+    """It names a bucket, so the directory is not named after a node's address."""
+    with pytest.warns(UserWarning, match="looks remote"):
+        warn_of_remote_directory("s3:123456789012/dict")
+
+
 def test_local_paths_do_not_look_remote(recwarn):
     """A file or a directory may also be named after its node's address."""
     for location in (r"C:\dict", "C:/dict", "C:dict", "./s3:b", "/s3:b", "a/b:c", "me@work", "at-2026-12-30T14:05:00"):

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from unittest.mock import Mock
@@ -20,13 +21,14 @@ from click.testing import CliRunner
 
 from replidict import Archive, Options, OutcomeUnknown, ReplicatedDict, StorageError
 from replidict.archive.replay import has_vanished
+from replidict.archive.sources import open_source
 from replidict.command.main import main
 from replidict.errors import DamagedStorageError
 from replidict.http.problems import problem_of
 from replidict.machine import commands as cmd
 from replidict.node import file_check
 from replidict.protocol.failures import pack, unpack
-from replidict.storage import disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
+from replidict.storage import database, disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of, level_of
 from replidict.storage.directory_lock import is_locked
@@ -54,6 +56,12 @@ from tests.support.storage import (
 
 ORDERS = {f"order/{number}": f"order {number} is paid" for number in range(20)}
 FAILED = OSError(errno.EIO, "Input/output error")
+
+
+def sqlite_error(code):
+    error = sqlite3.OperationalError(f"error {code} of SQLite")
+    error.sqlite_errorcode = code
+    return error
 
 
 def run(*arguments):
@@ -539,6 +547,61 @@ def test_a_reader_without_a_temporary_directory_says_so(tmp_path, monkeypatch):
     assert identity_of(killed) is None
 
 
+each_reader = pytest.mark.parametrize("read", [offline.inspect, open_source])
+
+
+def check_blames_no_disk(error):
+    assert not isinstance(error, DamagedStorageError)
+    assert re.search(r"can't be read: .*[Tt]ry again", str(error))
+    assert not re.search("disk|is damaged|has stopped", str(error).partition(FILE_NAME)[2])
+
+
+@each_reader
+@pytest.mark.parametrize(
+    "error",
+    [sqlite_error(sqlite3.SQLITE_BUSY), sqlite_error(sqlite3.SQLITE_IOERR_SHMMAP), MemoryError()],
+    ids=["busy", "index not mapped", "out of memory"],
+)
+def test_a_reader_does_not_take_a_passing_error_for_damage(stopped, monkeypatch, read, error):
+    """Whichever of its statements fails, it says to try again."""
+    statements = []
+
+    class FailingOnce(sqlite3.Connection):
+        def execute(self, sql, *arguments):
+            statements.append(sql)
+            if len(statements) == failing:
+                raise error.with_traceback(None)
+            return super().execute(sql, *arguments)
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=FailingOnce))
+    failing = None
+    read(stopped)
+    assert statements
+    for failing in range(1, len(statements) + 1):  # noqa: B007 (`FailingOnce` reads it)
+        statements.clear()
+        with pytest.raises(StorageError) as failure:
+            read(stopped)
+        check_blames_no_disk(failure.value)
+
+
+@each_reader
+def test_a_reader_does_not_take_a_lack_of_file_descriptors_for_damage(stopped, monkeypatch, read):
+    """It says to try again, also if SQLite has not opened the file yet."""
+    monkeypatch.setattr(database, "check_wal", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+    with pytest.raises(StorageError, match="Too many open files") as failure:
+        read(stopped)
+    check_blames_no_disk(failure.value)
+
+
+def test_only_an_error_of_reading_is_a_finding(stopped, monkeypatch):
+    """SQLite also calls it an I/O error if it can't get a lock, even if that happens every time."""
+    monkeypatch.setattr(offline, "check_rows", Mock(side_effect=sqlite_error(sqlite3.SQLITE_IOERR_READ)))
+    assert offline.find_damage(stopped).may_lack_writes
+    monkeypatch.setattr(offline, "check_rows", Mock(side_effect=sqlite_error(sqlite3.SQLITE_IOERR_LOCK)))
+    with pytest.raises(sqlite3.OperationalError):
+        offline.find_damage(stopped)
+
+
 def test_a_damaged_history_does_not_cost_an_intact_database(stopped, tmp_path, caplog):
     """A reader of the latest state then does without the history, and says so."""
     with ReplicatedDict(stopped, options=Options(log_retain=2)):
@@ -680,9 +743,7 @@ def test_a_damaged_structure_stops_the_node(stopped):
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_IOERR_SHMMAP, sqlite3.SQLITE_IOERR_LOCK])
 def test_a_lack_of_resources_does_not_make_a_check_stop_the_node(stopped, monkeypatch, code):
     """SQLite calls it an I/O error if it can't map its index, or get a lock."""
-    error = sqlite3.OperationalError("disk I/O error")
-    error.sqlite_errorcode = code
-    check = Mock(side_effect=error)
+    check = Mock(side_effect=sqlite_error(code))
     with ReplicatedDict(stopped) as d:
         monkeypatch.setattr(file_check, "check_inside", check)
         runner_of(d).parts.file_check.run()
