@@ -384,7 +384,7 @@ with replidict.ReplicatedDict.connect(addresses, copy=json.loads(copy), secret={
         count += 1
         d.set(f"{{name}}/{{count}}", count, ttl=3600)
         assert d.increment(name) == d[name] == count
-        if select.select([sys.stdin], [], [], 0.1)[0]:
+        if select.select([sys.stdin], [], [], 0.3)[0]:
             line = sys.stdin.readline()  # before answering, or it could buffer the next line, unseen by select
             print(count, flush=True)
             if not line:
