@@ -263,7 +263,8 @@ class NodeFile:
         try:
             yield
         except BaseException as error:
-            self.fail_to(verb, error)
+            if error is not self.failure:  # the error of an inner block keeps its cause
+                self.fail_to(verb, error)
             raise
 
     def fail_to(self, verb: str, error: BaseException) -> None:

@@ -263,10 +263,8 @@ def _unwrapping_errors() -> Iterator[None]:
     except DamagedStorageError:
         raise
     except StorageError as error:
-        # If blocks of `NodeFile.errors` are nested, the outer one makes the error its own cause.
-        cause = error.__context__ if error.__cause__ is error else error.__cause__
-        if isinstance(cause, sqlite3.Error | OSError | MemoryError):
-            raise cause from None
+        if isinstance(error.__cause__, sqlite3.Error | OSError | MemoryError):
+            raise error.__cause__ from None
         raise
 
 
