@@ -6,10 +6,12 @@ It extrapolates from 3,000 writes of 100 bytes, one after another. The lower fig
 kernel. The higher one counts the whole pages of the kernel's cache that this makes dirty.
 
 For a dict of 100 MB, it makes all the writes of a day on one node, and counts its snapshots and its closing, too.
+It takes about five minutes.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import random
 import tempfile
@@ -59,6 +61,8 @@ def whole_day(count: int, size: int, progress: Progress) -> None:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.parse_args()
     progress = Progress()
     for count in 10, 10_000:
         progress.show(f"writing to {count:,} keys")

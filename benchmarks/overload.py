@@ -26,7 +26,7 @@ from statistics import fmean
 from time import monotonic, sleep
 from typing import Any
 
-from benchmarks.harness.clusters import Cluster, EtcdMember, cluster
+from benchmarks.harness.clusters import Cluster, EtcdMember, Member, cluster
 from benchmarks.harness.processes import ROOT
 from benchmarks.reports.progress import Progress
 from benchmarks.systems import etcd
@@ -78,6 +78,11 @@ def throttled(nodes: Cluster, processor: int) -> Iterator[None]:
     finally:
         done.set()
         thread.join()
+
+
+def address_of(member: Member) -> str:
+    """Return the address that clients connect to."""
+    return member.endpoint if isinstance(member, EtcdMember) else str(member.client.call("status")["address"])
 
 
 def connect(way: str, address: str, stack: ExitStack) -> Any:
@@ -161,7 +166,7 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
         stack.enter_context(pinned(others))
         leader = nodes.leader()
         status = leader.client.call("status")
-        address = leader.endpoint if isinstance(leader, EtcdMember) else status["address"]
+        address = address_of(leader)
         quiet = connect(way, address, stack)
         pool = stack.enter_context(ProcessPoolExecutor(1, get_context("spawn")))
         pool.submit(flood, way, address, None).result()  # a new node is faster, until it has to clean up its log

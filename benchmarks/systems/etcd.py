@@ -78,6 +78,10 @@ class Etcd:
     def set(self, key: str, value: Value) -> None:
         self._put(wire.put_request(key.encode(), _bytes(value)), timeout=TIMEOUT)
 
+    def submit(self, key: str, value: Value) -> Any:
+        """Start a write, and return gRPC's future of it."""
+        return self._put.future(wire.put_request(key.encode(), _bytes(value)), timeout=TIMEOUT)
+
     def try_set(self, key: str, value: Value) -> None:
         self._put(wire.put_request(key.encode(), _bytes(value)), timeout=RETRY_TIMEOUT)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.harness.processes import ROOT, Failed
 
 GOPATH = Path("/usr/share/gocode")
-PACKAGES = [GOPATH / "src/github.com/hashicorp" / name for name in ("hashicorp/raft", "raft-boltdb")]
+PACKAGES = [GOPATH / "src/github.com/hashicorp" / name for name in ("raft", "raft-boltdb")]
 
 
 def missing() -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import signal
@@ -15,6 +16,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from benchmarks import overload
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.measure import percentile, run_threads
@@ -123,6 +125,13 @@ def test_the_long_suite_runs_only_when_asked() -> None:
     assert names("transactions") == names("--publish", "transactions") == ["transactions"]
 
 
+@pytest.mark.parametrize("name", ["celery_tasks", "disk_wear", "overload"])
+def test_help_measures_nothing(name: str) -> None:
+    command = [sys.executable, "-m", f"benchmarks.{name}", "--help"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=True)
+    assert done.stdout.startswith("usage: ")
+
+
 def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the temporary directory is in memory, a sync would cost nothing."""
     monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
@@ -228,6 +237,28 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
         assert len(turns) == 6 and all(then[0] > turn[1] for turn, then in pairwise(turns))
         assert members.at("follower").call("queue", waiters=3)["handover ms"] > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@needs_linux("the long benchmarks measure processes in /proc")
+@pytest.mark.parametrize("way", overload.WAYS)
+def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if way == "etcd" and (why := etcd.missing()):
+        pytest.skip(why)
+    monkeypatch.setattr(overload, "MEASURED", 0.1)
+    monkeypatch.setattr(overload, "TIMEOUT", 60)
+    monkeypatch.setattr(overload, "IN_FLIGHT", 4)
+    monkeypatch.setattr(etcd, "TIMEOUT", 60)
+    monkeypatch.setattr(logging, "disable", lambda: None)  # which would silence all later tests
+    with cluster(tmp_path, "etcd" if way == "etcd" else "replidict", 3) as nodes:
+        figures = overload.flood(way, overload.address_of(nodes.leader()), None)
+    assert figures["unknown"] == 0
+
+
+def test_hashicorp_raft_is_looked_for_where_go_finds_it() -> None:
+    """With a wrong path, it would count as not installed, and its benchmarks and its test would be left out."""
+    program = (ROOT / "benchmarks/systems/hashicorp_raft/main.go").read_text()
+    imported = {hashicorp.GOPATH / "src" / name for name in re.findall(r'"(github\.com/\S+)"', program)}
+    assert set(hashicorp.PACKAGES) <= imported
 
 
 @pytest.mark.skipif(hashicorp.missing() is not None, reason="Go or hashicorp/raft is not installed")
