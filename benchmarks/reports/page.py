@@ -67,6 +67,11 @@ def benchmarks_of(layout: dict[str, Any]) -> dict[str, str]:
     return {label: row.get("benchmark") or layout["benchmark"] for label, row in layout["rows"].items()}
 
 
+def shown_benchmarks() -> set[str]:
+    """Return the names of the benchmarks that have figures on the page."""
+    return {name for layout in TABLES.values() for name in benchmarks_of(layout).values()}
+
+
 def table(layout: dict[str, Any], saved: Saved) -> str:
     """Return a table, its source, and anything that went wrong while it was measured."""
     names = benchmarks_of(layout)
@@ -106,9 +111,10 @@ def machine(saved: Saved) -> str:
 
 def render(page: str, saved: Saved) -> str:
     """Return the page with all of its tables replaced."""
+    shown = {name: result for name, result in saved.items() if name in shown_benchmarks()}
 
     def replacement(found: re.Match[str]) -> str:
-        text = machine(saved) if found[1] == "machine" else table(TABLES[found[1]], saved)
+        text = machine(shown) if found[1] == "machine" else table(TABLES[found[1]], shown)
         return f"<!-- table: {found[1]} -->\n\n{text}\n\n<!-- end -->"
 
     return re.sub(r"<!-- table: (\S+) -->.*?<!-- end -->", replacement, page, flags=re.DOTALL)

@@ -362,8 +362,7 @@ def test_the_page_shows_the_saved_results() -> None:
     assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
     assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
     published = {each.name for each in BENCHMARKS if each.published}
-    shown = {name for layout in page.TABLES.values() for name in page.benchmarks_of(layout).values()}
-    assert shown <= published <= saved.keys()
+    assert page.shown_benchmarks() <= published <= saved.keys()
     assert [name for name in published if saved[name]["failed"]] == []
 
 
@@ -372,6 +371,15 @@ def test_a_table_names_the_release_of_each_benchmark() -> None:
     saved = load(page.RESULTS)
     saved["reads"]["about"]["versions"]["replidict"] = "99"
     assert re.search(r"; `python -m benchmarks reads`, [^;]*replidict 99", page.table(page.TABLES["headlines"], saved))
+
+
+def test_the_page_names_only_the_machines_of_its_own_figures() -> None:
+    saved = load(page.RESULTS)
+    saved["reads"]["about"]["processor"] = "the processor of a table"
+    saved["usage"]["about"]["processor"] = "the processor of no table"
+    text = page.render("<!-- table: machine --><!-- end -->", saved)
+    assert "For `reads`:\n\n- Machine: the processor of a table" in text
+    assert "of no table" not in text
 
 
 def test_a_cell_combines_the_rounds() -> None:
