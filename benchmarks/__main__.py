@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from time import perf_counter
-from typing import NoReturn
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import ROOT
+from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.harness.settings import PEERS, Settings, present_peers
 from benchmarks.reports import page
 from benchmarks.reports.machine import describe, file_system, heading
@@ -25,8 +23,6 @@ from benchmarks.reports.terminal import labels_of
 from benchmarks.suite import BENCHMARKS
 
 DESCRIPTION = "Measure how fast replidict is. Without names, this runs `latency`, which takes under 30 seconds."
-
-STOP_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")]
 
 
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -119,13 +115,6 @@ def run(benchmark: Benchmark, settings: Settings, runs: int, progress: Progress,
     return result
 
 
-def stop(number: int, _frame: object) -> NoReturn:
-    """Raise `SystemExit`, so that all processes are killed and all directories removed."""
-    for each in STOP_SIGNALS:
-        signal.signal(each, signal.SIG_IGN)  # a second Ctrl-C must not interrupt that
-    raise SystemExit(128 + number)
-
-
 def write(options: argparse.Namespace, saved: Saved) -> None:
     """Write the JSON file and the page. Called after each benchmark, so that an interrupted run keeps its results."""
     if options.json:
@@ -164,8 +153,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for each in BENCHMARKS:
             print(f"{each.name:14}{each.title}{'' if each.published else ' (not in --all)'}")
         return 0
-    for reason in STOP_SIGNALS:
-        signal.signal(reason, stop)
+    exit_on_signals()
     if options.picture and (undrawable := no_picture()):
         print(undrawable)
         options.picture = None

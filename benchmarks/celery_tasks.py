@@ -31,7 +31,7 @@ from typing import Any
 from celery import Celery, chord
 
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.processes import ROOT, Failed, Program, cpu_seconds, wait_until
+from benchmarks.harness.processes import ROOT, Failed, Program, cpu_seconds, exit_on_signals, wait_until
 from benchmarks.reports.page import PAGE
 from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict, __version__
@@ -224,9 +224,15 @@ def measure_with(checkout: Path, system: str, directory: Path) -> tuple[str, Fig
         Path(root, "benchmarks").symlink_to(ROOT / "benchmarks")
         Path(root, "replidict").symlink_to((checkout / "replidict").resolve(strict=True))
         options = [*sys.argv[1:], f"--directory={directory.absolute()}", f"--measure={system}"]
-        heading, figures = json.loads(
-            subprocess.check_output([sys.executable, "-m", "benchmarks.celery_tasks", *options], cwd=root)
-        )
+        command = [sys.executable, "-m", "benchmarks.celery_tasks", *options]
+        with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
+            try:
+                output, _ = process.communicate()
+            finally:
+                process.terminate()  # `subprocess.run` would kill it before it has removed its files
+    if process.returncode:
+        raise Failed(f"{system} could not be measured: look above for the error")
+    heading, figures = json.loads(output)
     return heading, figures
 
 
@@ -270,6 +276,7 @@ def main() -> None:
     if arguments.worker:
         app_for(arguments.worker).worker_main(["worker", f"-c{arguments.concurrency}", f"-nworker@{os.getpid()}"])
         return
+    exit_on_signals()
     if arguments.measure:
         print(json.dumps([SYSTEMS[arguments.measure], measure(arguments.measure, arguments)]))
         return

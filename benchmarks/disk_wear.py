@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.processes import ROOT
+from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict
 from replidict.api.internals import core_of
@@ -63,6 +63,7 @@ def whole_day(count: int, size: int, progress: Progress) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.parse_args()
+    exit_on_signals()
     progress = Progress()
     for count in 10, 10_000:
         progress.show(f"writing to {count:,} keys")

@@ -27,7 +27,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from benchmarks.harness.clusters import Cluster, EtcdMember, Member, cluster
-from benchmarks.harness.processes import ROOT
+from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.reports.progress import Progress
 from benchmarks.systems import etcd
 from replidict import LockLost, NotCommitted, ReplicatedDict
@@ -212,6 +212,7 @@ def main() -> None:
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the nodes keep their files meanwhile")
     arguments = parser.parse_args()
+    exit_on_signals()
     print("| Writer | Load | Offered/s | Confirmed/s | Unknown | Quiet writes | Lock | Elections | Next write |")
     print("|---" * 9 + "|")
     progress = Progress()

@@ -14,16 +14,32 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 ROOT = Path(__file__).parents[2]
 
 TIMEOUT = 240.0
 """How long to wait for an answer, in seconds."""
 
+STOP_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")]
+
 
 class Failed(Exception):
     """A process under test has ended, or could not do a job."""
+
+
+def exit_on_signals() -> None:
+    """Have Ctrl-C and the like raise `SystemExit`, so that all processes are killed and all directories removed."""
+
+    def stop(number: int, _frame: object) -> NoReturn:
+        for each in STOP_SIGNALS:
+            signal.signal(each, signal.SIG_IGN)  # a second Ctrl-C must not interrupt the cleanup
+        raise SystemExit(128 + number)
+
+    for each in STOP_SIGNALS:
+        is_under_nohup = each.name == "SIGHUP" and signal.getsignal(each) == signal.SIG_IGN
+        if not is_under_nohup:
+            signal.signal(each, stop)
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 30.0) -> None:

@@ -96,6 +96,35 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@needs_linux("these benchmarks measure processes in /proc")
+@pytest.mark.parametrize("name", ["overload", "celery_tasks --systems replidict-single"])
+def test_a_benchmark_with_its_own_command_cleans_up_after_a_signal(name: str, tmp_path: Path) -> None:
+    """Otherwise its files stay in the repository, and the nodes that `overload` has paused stay forever."""
+    if name == "overload" and len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("it needs two processors")
+    command = [sys.executable, "-m", *f"benchmarks.{name}".split(), "--directory", str(tmp_path)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: list(tmp_path.glob("*/n0")) or list(tmp_path.glob("*/*/n0")), "a node has started", 120)
+            process.terminate()
+            assert process.wait(120) == 128 + signal.SIGTERM
+        finally:
+            process.kill()
+    assert list(tmp_path.iterdir()) == []
+
+
+@needs_linux("it uses nohup")
+def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
+    command = ["nohup", sys.executable, "-m", "benchmarks", "--quick", "--directory", str(tmp_path)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until(lambda: list(tmp_path.iterdir()), "the run has started", 120)
+            process.send_signal(signal.SIGHUP)
+            assert process.wait(300) == 0
+        finally:
+            process.kill()
+
+
 def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
     """The benchmark does not wait for it, and its error is shown."""
     child = Child("nothing", {})
