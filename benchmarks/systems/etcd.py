@@ -61,6 +61,7 @@ class Etcd:
         self._unreachable: Any = grpc.RpcError
         # By default, gRPC waits 1 s to 2 minutes before it reconnects. A restarted member should be found sooner.
         options = [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.max_reconnect_backoff_ms", 200)]
+        options.append(("grpc.enable_http_proxy", 0))  # or it would use `http_proxy`, even for this machine
         self._channel = grpc.insecure_channel(
             config["endpoint"],
             [*options, ("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)],

@@ -7,6 +7,7 @@ import logging
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from itertools import pairwise
@@ -266,6 +267,17 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
         assert len(turns) == 6 and all(then[0] > turn[1] for turn, then in pairwise(turns))
         assert members.at("follower").call("queue", waiters=3)["handover ms"] > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
+def test_the_client_of_etcd_uses_no_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, gRPC uses `http_proxy` even for an address of this machine."""
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        for name in ("grpc_proxy", "https_proxy", "no_grpc_proxy", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        with cluster(tmp_path, "etcd", 1) as members:
+            assert members.at("leader").call("writes", threads=1, seconds=0.1)["errors"] == 0
 
 
 @needs_linux("the long benchmarks measure processes in /proc")
