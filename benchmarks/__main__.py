@@ -12,7 +12,7 @@ from time import perf_counter
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.processes import ROOT, exit_on_signals
-from benchmarks.harness.settings import PEERS, Settings, present_peers
+from benchmarks.harness.settings import PEERS, Settings, check_directory, present_peers
 from benchmarks.reports import page
 from benchmarks.reports.machine import describe, file_system, heading
 from benchmarks.reports.picture import FORMATS, draw
@@ -69,10 +69,8 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
             parser.error(f"--{name} {file}: must be a file in an existing directory")
     if found.picture and found.picture.suffix not in FORMATS:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
-    if found.directory and not found.directory.is_dir():
-        parser.error(f"--directory {found.directory}: there is no such directory")
-    if found.directory and not os.access(found.directory, os.W_OK):
-        parser.error(f"--directory {found.directory}: choose a directory that you can write to")
+    if found.directory:
+        check_directory(parser, found.directory)
     return found
 
 

@@ -32,6 +32,7 @@ from celery import Celery, chord
 
 from benchmarks.harness.clusters import cluster
 from benchmarks.harness.processes import ROOT, Failed, Program, cpu_seconds, exit_on_signals, wait_until
+from benchmarks.harness.settings import check_directory
 from benchmarks.reports.page import PAGE
 from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict, __version__
@@ -280,6 +281,9 @@ def main() -> None:
     if arguments.measure:
         print(json.dumps([SYSTEMS[arguments.measure], measure(arguments.measure, arguments)]))
         return
+    check_directory(parser, arguments.directory)
+    if min(arguments.rounds, arguments.concurrency, arguments.tasks) < 1:
+        parser.error("--rounds, --concurrency and --tasks must be at least 1")
     if arguments.earlier and arguments.publish:
         parser.error("the page shows only this release: give either --earlier or --publish")
     if set(arguments.systems) - NODES.keys() and not shutil.which("redis-server"):

@@ -15,6 +15,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -28,6 +29,7 @@ from typing import Any
 
 from benchmarks.harness.clusters import Cluster, EtcdMember, Member, cluster
 from benchmarks.harness.processes import ROOT, exit_on_signals
+from benchmarks.harness.settings import check_directory
 from benchmarks.reports.progress import Progress
 from benchmarks.systems import etcd
 from replidict import LockLost, NotCommitted, ReplicatedDict
@@ -212,6 +214,9 @@ def main() -> None:
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the nodes keep their files meanwhile")
     arguments = parser.parse_args()
+    check_directory(parser, arguments.directory)
+    if sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2:
+        parser.error("this benchmark needs Linux with two processors")
     exit_on_signals()
     print("| Writer | Load | Offered/s | Confirmed/s | Unknown | Quiet writes | Lock | Elections | Next write |")
     print("|---" * 9 + "|")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -39,6 +41,14 @@ class Settings:
     def cluster(self, system: str = "replidict", count: int = 3, **config: Any) -> AbstractContextManager[Cluster]:
         """Start a cluster; see `clusters.cluster`."""
         return cluster(self.directory, system, count, **config)
+
+
+def check_directory(parser: argparse.ArgumentParser, directory: Path) -> None:
+    """Exit with a message if the nodes can't keep their files in this `--directory`."""
+    if not directory.is_dir():
+        parser.error(f"--directory {directory}: there is no such directory")
+    if not os.access(directory, os.W_OK):
+        parser.error(f"--directory {directory}: choose a directory that you can write to")
 
 
 def present_peers(without: list[str]) -> tuple[tuple[str, ...], list[str]]:

@@ -162,6 +162,30 @@ def test_help_measures_nothing(name: str) -> None:
     assert done.stdout.startswith("usage: ")
 
 
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("overload --directory nowhere", "there is no such directory"),
+        ("celery_tasks --directory nowhere", "there is no such directory"),
+        ("celery_tasks --rounds 0", "must be at least 1"),
+    ],
+)
+def test_a_benchmark_with_its_own_command_refuses_a_wrong_argument(line: str, message: str) -> None:
+    command = [sys.executable, "-m", *f"benchmarks.{line}".split()]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2
+    assert message in done.stderr
+
+
+@needs_linux("it sets the affinity")
+def test_the_overload_benchmark_says_that_it_needs_two_processors() -> None:
+    command = [sys.executable, "-m", "benchmarks.overload"]
+    with overload.pinned([min(os.sched_getaffinity(0))]):
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2
+    assert "needs Linux with two processors" in done.stderr
+
+
 def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the temporary directory is in memory, a sync would cost nothing."""
     monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
