@@ -27,7 +27,7 @@ from statistics import fmean
 from time import monotonic, sleep
 from typing import Any
 
-from benchmarks.harness.clusters import Cluster, EtcdMember, Member, cluster
+from benchmarks.harness.clusters import Cluster, EtcdMember, Member, address_of, cluster
 from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.harness.settings import check_directory
 from benchmarks.reports.progress import Progress
@@ -82,9 +82,9 @@ def throttled(nodes: Cluster, processor: int) -> Iterator[None]:
         thread.join()
 
 
-def address_of(member: Member) -> str:
+def endpoint_of(member: Member) -> str:
     """Return the address that clients connect to."""
-    return member.endpoint if isinstance(member, EtcdMember) else str(member.client.call("status")["address"])
+    return member.endpoint if isinstance(member, EtcdMember) else address_of(member.client)
 
 
 def connect(way: str, address: str, stack: ExitStack) -> Any:
@@ -168,7 +168,7 @@ def measure(way: str, factors: list[float], directory: Path) -> Iterator[list[st
         stack.enter_context(pinned(others))
         leader = nodes.leader()
         status = leader.client.call("status")
-        address = address_of(leader)
+        address = endpoint_of(leader)
         quiet = connect(way, address, stack)
         pool = stack.enter_context(ProcessPoolExecutor(1, get_context("spawn")))
         pool.submit(flood, way, address, None).result()  # a new node is faster, until it has to clean up its log

@@ -315,7 +315,7 @@ def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypa
     monkeypatch.setattr(etcd, "TIMEOUT", 60)
     monkeypatch.setattr(logging, "disable", lambda: None)  # which would silence all later tests
     with cluster(tmp_path, "etcd" if way == "etcd" else "replidict", 3) as nodes:
-        figures = overload.flood(way, overload.address_of(nodes.leader()), None)
+        figures = overload.flood(way, overload.endpoint_of(nodes.leader()), None)
     assert figures["unknown"] == 0
 
 
