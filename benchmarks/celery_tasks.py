@@ -226,7 +226,8 @@ def measure_with(checkout: Path, system: str, directory: Path) -> tuple[str, Fig
         Path(root, "replidict").symlink_to((checkout / "replidict").resolve(strict=True))
         options = [*sys.argv[1:], f"--directory={directory.absolute()}", f"--measure={system}"]
         command = [sys.executable, "-m", "benchmarks.celery_tasks", *options]
-        with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
+        # In a session of its own, the process gets no signal from the terminal, but only the one below.
+        with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE, start_new_session=True) as process:
             try:
                 output, _ = process.communicate()
             finally:
