@@ -18,7 +18,7 @@ from benchmarks.reports.machine import describe, file_system, heading
 from benchmarks.reports.picture import FORMATS, draw
 from benchmarks.reports.picture import missing as no_picture
 from benchmarks.reports.progress import Progress
-from benchmarks.reports.results import Caveat, Result, Row, Saved, Step, load, medians, save
+from benchmarks.reports.results import Caveat, Result, Row, Saved, Step, has_results, load, medians, save
 from benchmarks.reports.terminal import labels_of
 from benchmarks.suite import BENCHMARKS
 
@@ -67,6 +67,8 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         file: Path | None = getattr(found, name)
         if file is not None and (file.is_dir() or not file.parent.is_dir()):
             parser.error(f"--{name} {file}: must be a file in an existing directory")
+    if found.json and found.json.exists() and not has_results(found.json):
+        parser.error(f"--json {found.json}: this file has no benchmark results. Choose another name, or delete it")
     if found.picture and found.picture.suffix not in FORMATS:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
     if found.directory:

@@ -121,6 +121,15 @@ def load(file: Path) -> Saved:
     return saved
 
 
+def has_results(file: Path) -> bool:
+    """Whether an existing file looks like one that `save` has written."""
+    try:
+        saved = json.loads(file.read_bytes())
+    except ValueError:
+        return False
+    return isinstance(saved, dict) and all(isinstance(each, dict) and "rows" in each for each in saved.values())
+
+
 def save(saved: Saved, file: Path) -> None:
     """Write results to a file, with the measurements of each figure on one line."""
     text = re.sub(r"\[\n([-+.,\de\s]+)\]", lambda found: f"[{' '.join(found[1].split())}]", json.dumps(saved, indent=1))

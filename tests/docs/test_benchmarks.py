@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -186,6 +187,18 @@ def test_the_overload_benchmark_says_that_it_needs_two_processors() -> None:
     assert "needs Linux with two processors" in done.stderr
 
 
+@pytest.mark.parametrize("text", ["", "notes", "[1]", '{"name": "another program"}'])
+def test_a_file_without_results_is_refused_and_kept(
+    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "other.json"
+    file.write_text(text)
+    with pytest.raises(SystemExit):
+        arguments(["--json", str(file)])
+    assert f"--json {file}: this file has no benchmark results" in capsys.readouterr().err
+    assert file.read_text() == text
+
+
 def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where the temporary directory is in memory, a sync would cost nothing."""
     monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
@@ -314,9 +327,10 @@ def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypa
     monkeypatch.setattr(overload, "IN_FLIGHT", 4)
     monkeypatch.setattr(etcd, "TIMEOUT", 60)
     monkeypatch.setattr(logging, "disable", lambda: None)  # which would silence all later tests
-    with cluster(tmp_path, "etcd" if way == "etcd" else "replidict", 3) as nodes:
-        figures = overload.flood(way, overload.endpoint_of(nodes.leader()), None)
-    assert figures["unknown"] == 0
+    with cluster(tmp_path, "etcd" if way == "etcd" else "replidict", 3) as nodes, ExitStack() as stack:
+        endpoint = overload.endpoint_of(nodes.leader())
+        assert overload.flood(way, endpoint, None)["unknown"] == 0
+        assert overload.connect(way, endpoint, stack).get("key-0") == overload.VALUE
 
 
 def test_hashicorp_raft_is_looked_for_where_go_finds_it() -> None:
