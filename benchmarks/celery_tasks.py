@@ -287,6 +287,8 @@ def main() -> None:
         parser.error("--rounds, --concurrency and --tasks must be at least 1")
     if arguments.earlier and arguments.publish:
         parser.error("the page shows only this release: give either --earlier or --publish")
+    if arguments.earlier and not (arguments.earlier / "replidict").is_dir():
+        parser.error(f"--earlier {arguments.earlier}: this is not a checkout of replidict")
     if set(arguments.systems) - NODES.keys() and not shutil.which("redis-server"):
         parser.error("redis-server is not on the PATH: install it, or pass --systems replidict")
     entrants = [(ROOT, system) for system in arguments.systems]

@@ -215,6 +215,8 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, default=ROOT, help="where the nodes keep their files meanwhile")
     arguments = parser.parse_args()
     check_directory(parser, arguments.directory)
+    if min(arguments.factors) <= 0:
+        parser.error("--factors must be above 0")
     if sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs Linux with two processors")
     exit_on_signals()

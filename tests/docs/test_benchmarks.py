@@ -169,6 +169,8 @@ def test_help_measures_nothing(name: str) -> None:
         ("overload --directory nowhere", "there is no such directory"),
         ("celery_tasks --directory nowhere", "there is no such directory"),
         ("celery_tasks --rounds 0", "must be at least 1"),
+        ("celery_tasks --earlier nowhere", "not a checkout of replidict"),
+        ("overload --factors 2 0", "must be above 0"),
     ],
 )
 def test_a_benchmark_with_its_own_command_refuses_a_wrong_argument(line: str, message: str) -> None:
@@ -195,7 +197,7 @@ def test_a_file_without_results_is_refused_and_kept(
     file.write_text(text)
     with pytest.raises(SystemExit):
         arguments(["--json", str(file)])
-    assert f"--json {file}: this file has no benchmark results" in capsys.readouterr().err
+    assert f"{file} has no benchmark results" in capsys.readouterr().err
     assert file.read_text() == text
 
 
