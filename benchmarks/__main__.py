@@ -68,9 +68,8 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         if file is not None and (file.is_dir() or not file.parent.is_dir()):
             parser.error(f"--{name} {file}: must be a file in an existing directory")
     if found.json and found.json.exists() and not has_results(found.json):
-        parser.error(
-            f"{found.json} has no benchmark results, or is damaged. Repair it, or name another file with --json"
-        )
+        advice = "Restore it with Git" if found.publish else "Repair it, or name another file"
+        parser.error(f"{found.json} has no benchmark results, or is damaged. {advice}")
     if found.picture and found.picture.suffix not in FORMATS:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
     if found.directory:

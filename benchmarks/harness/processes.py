@@ -104,7 +104,10 @@ class Child:
             self._over = True
             waiting = [*self._waiting.values(), *([] if self._greeting.done() else [self._greeting])]
         for each in waiting:
-            each.set_exception(Failed(f"process {self.pid} ended early: look above for its error"))
+            each.set_exception(self._ended_early())
+
+    def _ended_early(self) -> Failed:
+        return Failed(f"process {self.pid} ended early. If there is no error above, it was killed")
 
     def submit(self, job: str, **arguments: Any) -> Future[Any]:
         """Start a job. The future gets its result, or `Failed`."""
@@ -112,7 +115,7 @@ class Child:
         assert self._popen.stdin is not None
         with self._mutex:
             if self._over:
-                future.set_exception(Failed(f"process {self.pid} ended early: look above for its error"))
+                future.set_exception(self._ended_early())
                 return future
             self._number += 1
             self._waiting[self._number] = future

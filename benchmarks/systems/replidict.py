@@ -70,4 +70,7 @@ class Replidict:
         self.dict.barrier(timeout=120)
 
     def status(self) -> dict[str, Any]:
-        return asdict(self.dict.status()) | {"opened_in": self._opened_in}
+        status = self.dict.status()
+        if status.role == "stopped":
+            self.barrier()  # raises the error that has stopped the node
+        return asdict(status) | {"opened_in": self._opened_in}

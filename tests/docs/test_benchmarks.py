@@ -127,6 +127,15 @@ def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
             process.kill()
 
 
+@needs_linux("it uses ulimit")
+def test_nodes_that_cannot_write_end_the_run_with_their_error(tmp_path: Path) -> None:
+    benchmark = [sys.executable, "-B", "-m", "benchmarks", "--quick", "--directory", str(tmp_path)]
+    command = ["bash", "-c", 'ulimit -f 100 && exec "$@"', "bash", *benchmark]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 1
+    assert "Make sure the disk has space" in " ".join(done.stdout.split())
+
+
 def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
     """The benchmark does not wait for it, and its error is shown."""
     child = Child("nothing", {})
