@@ -127,13 +127,15 @@ def test_a_run_under_nohup_survives_a_logout(tmp_path: Path) -> None:
             process.kill()
 
 
-@needs_linux("it uses ulimit")
-def test_nodes_that_cannot_write_end_the_run_with_their_error(tmp_path: Path) -> None:
-    benchmark = [sys.executable, "-B", "-m", "benchmarks", "--quick", "--directory", str(tmp_path)]
-    command = ["bash", "-c", 'ulimit -f 100 && exec "$@"', "bash", *benchmark]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 1
-    assert "Make sure the disk has space" in " ".join(done.stdout.split())
+@needs_linux("it sets a limit of another process")
+def test_a_node_that_cannot_write_ends_the_wait_for_a_leader_with_its_error(tmp_path: Path) -> None:
+    with cluster(tmp_path, "replidict", 1) as nodes:
+        node = nodes.leader()
+        psutil.Process(node.node_pid).rlimit(psutil.RLIMIT_FSIZE, (0, 0))
+        with pytest.raises(Failed, match="StorageError"):
+            node.client.call("fill")
+        with pytest.raises(Failed, match="Make sure the disk has space"):
+            nodes.leader()
 
 
 def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
