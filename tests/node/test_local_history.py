@@ -41,6 +41,15 @@ def count_to(d, last, value=b""):
         d.update(n=number, value=value)
 
 
+def count_in_step_to(d, last, value=b""):
+    """Count no faster than the history is written. Otherwise, the size of the segments would depend on the load."""
+    history = runner_of(d).parts.history
+    for number in range(d.get("n", 0) + 1, last + 1):
+        count_to(d, number, value)
+        history._node.call_and_wait(history._write_if_due)
+        wait_until(lambda: not history._node.call_and_wait(history._is_due), "the segments are written")
+
+
 def has(path, revision):
     try:
         return Archive(path).at(revision)["n"] == revision
@@ -67,7 +76,7 @@ def test_the_history_is_limited(tmp_path, monkeypatch):
     monkeypatch.setattr(local_history, "LIMIT", 200_000)
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         for last in range(10, 410, 10):
-            count_to(d, last, bytes(1000))
+            count_in_step_to(d, last, bytes(1000))
             wait_until(lambda: not runner_of(d).parts.history.lacks_snapshot(), "a snapshot is taken")
             assert size_of(tmp_path) <= 200_000
     assert not has(tmp_path, 1) and has(tmp_path, 400) and list(tmp_path.glob("snapshots/*"))
@@ -78,7 +87,7 @@ def test_the_history_goes_with_the_oldest_snapshot(tmp_path):
     with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=2)) as d:
         for last in (30, 60, 90):
             assert last == 30 or has(tmp_path, 1)
-            count_to(d, last)
+            count_in_step_to(d, last)
             runner_of(d).parts.automatic._take()
     assert [has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
 
@@ -259,7 +268,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         match then:
             case "many writes":
                 before = size_of(path)
-                count_to(d, 70, os.urandom(30_000))
+                count_in_step_to(d, 70, os.urandom(30_000))
                 wait_until(lambda: size_of(path) > before + 600_000, "the segments are written")
             case "hours pass":
                 os.utime(path / first.name, (time.time() - backups.LONGEST,) * 2)
@@ -293,8 +302,7 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
         history = runner_of(d).parts.history
         automatic.stop()
         for _ in range(12 if "limit" in then else 3):
-            count_to(d, d["n"] + 10, os.urandom(10_000))
-            wait_until(lambda: d.status().log_entries < 20, "the segments are written")
+            count_in_step_to(d, d["n"] + 10, os.urandom(10_000))
         if "tight" in then:
             history.give_way(0)
         if "fills up" in then:
