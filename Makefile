@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 STRUCTURE := tests/test_architecture.py
 
 # What `make test-quick` runs: the state machine, Raft, the storage and the dict.
-CORE := tests/machine tests/raft tests/protocol tests/copy tests/storage/test_store.py tests/storage/test_wal.py \
+CORE := tests/fsm tests/raft tests/messages tests/local_copy tests/storage/test_store.py tests/storage/test_wal.py \
 	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
 .PHONY: demo bench test test-quick test-real test-simulated test-slow test-slow-real test-slow-simulated

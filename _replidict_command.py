@@ -33,6 +33,6 @@ def main() -> None:
     """Run the command."""
     if "replidict" not in sys.modules:
         _import_package_lazily()
-    from replidict.command.main import main as command
+    from replidict.cli.main import main as command
 
     command()

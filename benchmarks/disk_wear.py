@@ -23,7 +23,7 @@ from benchmarks.reports.progress import Progress
 from replidict import ReplicatedDict
 from replidict.api.internals import core_of
 from replidict.node.backups import EVERY
-from replidict.server.node_runner import NodeRunner
+from replidict.node.lifecycle.node_runner import NodeRunner
 
 WRITES = 3000
 DAY = 86400

@@ -19,7 +19,7 @@ from replidict.api.transaction import Transaction
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event, Watch
 from replidict.api.workers import Worker
-from replidict.autopilot_state import MemberChange
+from replidict.calls.revert import Reverted
 from replidict.errors import (
     AccessDenied,
     ClosedError,
@@ -42,8 +42,8 @@ from replidict.errors import (
     StorageError,
     TransactionConflict,
 )
-from replidict.machine.codec import Codec
-from replidict.operations.revert import Reverted
+from replidict.fsm.autopilot_state import MemberChange
+from replidict.fsm.values.codec import Codec
 from replidict.options import Options
 from replidict.security import TLS
 from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage

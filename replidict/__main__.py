@@ -1,6 +1,6 @@
 """Runs the `replidict` command for `python -m replidict`."""
 
-from replidict.command.main import main
+from replidict.cli.main import main
 
 if __name__ == "__main__":
     main()

@@ -8,7 +8,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from replidict.autopilot_state import MemberChange
+from replidict.fsm.autopilot_state import MemberChange
 
 LEAST_LAG = 1e-6
 """The smallest `Status.archive_lag` while a change may be missing from the archive."""

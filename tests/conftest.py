@@ -33,9 +33,9 @@ STDERR = pytest.StashKey[int]()
 
 LONG_FILES = [
     "compat/test_upgrade.py", "docs/test_console_examples.py", "storage/test_interrupted_writes.py",
-    "docs/test_deploy.py", "api/test_typing.py", "sharing/test_frozen.py", "docs/", "chaos/",
+    "docs/test_deploy.py", "api/test_typing.py", "node/sharing/test_frozen.py", "docs/", "chaos/",
     "node/test_process_faults.py", "node/test_crashes.py", "contrib/test_celery_failover.py", "contrib/celery/",
-    "contrib/test_patroni_failover.py", "sharing/test_share_servers.py", "contrib/test_cached_site.py",
+    "contrib/test_patroni_failover.py", "node/sharing/test_share_servers.py", "contrib/test_cached_site.py",
     "contrib/test_tooz.py", "compat/", "api/test_cost_of_calls.py", "storage/test_damaged_member.py",
 ]  # fmt: skip
 """Files and folders below `tests/` that take much longer than their number of tests suggests."""

@@ -30,56 +30,63 @@ Node = TypeVar("Node", bound=ast.AST)
 
 LAYERS = [
     ["__main__"],
-    ["command"],
+    ["cli"],
     ["http"],
     ["testing"],
     ["contrib"],
     ["aio"],
     ["api"],
-    ["sharing", "schedules"],
-    ["server", "remote"],
-    ["node", "operations"],
-    ["copy", "repair"],
-    ["raft", "client", "archive"],
+    ["node.pyinstaller"],
+    ["node.sharing", "api.scheduling"],
+    ["node.lifecycle"],
+    ["node.serving"],
+    ["node.cluster"],
+    ["node.relays", "client"],
+    ["node", "calls"],
+    ["local_copy", "node.repair"],
+    ["raft", "client.rpc", "storage.archive"],
     ["storage", "transport"],
-    ["machine"],
-    ["protocol"],
+    ["messages"],
     ["security", "status"],
+    ["fsm"],
     ["runtime"],
     ["options"],
-    ["autopilot_state", "errors", "token_keys", "version"],
+    ["errors", "token_keys", "version"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other
 folders in its layer."""
 
-BASE = {name for layer in LAYERS[-4:] for name in layer}
+BASE = {name for layer in LAYERS[-3:] for name in layer} | {"security", "status"}
 """The layers that know nothing of dicts or nodes. Every folder above them may import them."""
 
 MAY_IMPORT = {
-    "command": {
-        "contrib.settings", "contrib.url_slips", "api", "schedules.records", "operations.quotas", "operations.revert",
-        "archive", "client", "protocol", "storage", "machine",
+    "cli": {
+        "contrib.settings", "contrib.url_slips", "api", "api.scheduling.records", "calls.quotas", "calls.revert",
+        "storage.archive", "client.rpc", "messages", "storage", "fsm",
     },
-    "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
-    "aio": {"api", "schedules", "operations", "copy", "storage.backup", "machine"},
+    "http": {"api", "aio", "contrib.prometheus", "fsm", "calls.operations"},
+    "aio": {"api", "api.scheduling", "calls", "local_copy", "messages.queries", "storage.backup", "fsm"},
     "api": {
-        "aio", "sharing", "schedules", "server", "remote", "operations", "copy", "archive", "storage", "machine",
-        "protocol",
+        "aio", "node.sharing", "api.scheduling", "node.lifecycle", "client", "calls", "local_copy", "storage.archive",
+        "storage", "fsm", "messages",
     },
-    "schedules": {"operations", "copy", "machine"},
-    "sharing": {"server", "remote", "archive.urls", "storage", "transport", "machine", "protocol"},
-    "remote": {"copy", "client", "storage", "transport", "machine", "protocol"},
-    "operations": {"copy", "machine", "protocol"},
-    "copy": {"storage.lost_files", "machine"},
-    "raft": {"storage", "machine", "protocol"},
-    "archive": {"storage", "machine", "protocol"},
-    "storage": {"machine", "protocol"},
-    "machine": {"protocol"},
+    "api.scheduling": {"calls", "local_copy", "messages.queries", "fsm"},
+    "node.sharing": {
+        "node.lifecycle", "node.serving", "node.relays", "client", "storage.archive.urls", "storage", "transport",
+        "fsm", "messages",
+    },
+    "client": {"local_copy", "client.rpc", "storage", "transport", "fsm", "messages"},
+    "calls": {"local_copy", "fsm", "messages"},
+    "local_copy": {"storage.lost_files", "messages.effects", "messages.queries", "fsm"},
+    "raft": {"storage", "fsm", "messages"},
+    "storage.archive": {"storage", "fsm", "messages"},
+    "storage": {"fsm", "messages"},
+    "fsm": set(),
 }  # fmt: skip
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
 the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
 
-PURE = {"autopilot_state", "errors", "runtime.crc", "runtime.gil", "runtime.long_work", "version"}
+PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "version"}
 """What the state machine may import from `BASE`..."""
 
 COMPUTES = {
@@ -97,7 +104,7 @@ EXTRAS = {
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 
-SERVE = "command.main"
+SERVE = "cli.main"
 """The only module of the command that may import `http`."""
 
 UPWARD = {("api.replicated_dict", "aio.async_dict")}
@@ -122,14 +129,14 @@ those of `threading`."""
 CACHES = {"ReplidictCache": ["contrib.cachelib", "contrib.django"]}
 """Adapters with the same name. A program uses only one of them."""
 
-ENTRIES = {"Entry": ["api.streams", "protocol.peer_messages"]}
+ENTRIES = {"Entry": ["api.streams", "messages.peer_messages"]}
 """Both a stream and Raft's log consist of entries."""
 
 
 def modules() -> list[str]:
     """Return the names of all modules, without `replidict.`. The package itself is ''."""
     found = ["", *(info.name.removeprefix("replidict.") for info in pkgutil.walk_packages([str(ROOT)], "replidict."))]
-    assert {"raft.engine", "storage.store", "machine.codec"} <= set(found)
+    assert {"raft.engine", "storage.store", "fsm.values.codec"} <= set(found)
     return found
 
 
@@ -176,7 +183,9 @@ def inner_imports(module: str) -> set[str]:
 
 
 def folder_of(module: str) -> str:
-    return module.partition(".")[0]
+    """Return the folder, or the sub-folder if that is a layer of its own."""
+    inner = ".".join(module.split(".")[:2])
+    return inner if any(inner in layer for layer in LAYERS) else module.partition(".")[0]
 
 
 def adapter_of(module: str) -> str:
@@ -225,7 +234,7 @@ def test_the_api_asks_the_copy():
     whole state machine."""
     ours = [module for module in modules() if folder_of(module) in ("api", "aio")]
     wrong = [f"{each}:{node.lineno}" for each in ours for node in nodes(each, ast.Attribute) if node.attr == "machine"]
-    forbidden = {"machine.state_machine", "machine.key_map", "machine.coordination", "copy.key_ranges"}
+    forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination", "local_copy.key_ranges"}
     wrong += [f"{each} imports {other}" for each in ours for other in inner_imports(each) & forbidden]
     assert not wrong
 
@@ -292,7 +301,7 @@ def test_no_import_is_circular() -> None:
     TopologicalSorter(known).prepare()  # raises `CycleError`, which names the modules
 
 
-@pytest.mark.parametrize("module", ["replidict", "replidict.command.main"])
+@pytest.mark.parametrize("module", ["replidict", "replidict.cli.main"])
 def test_the_extra_is_extra(module: str) -> None:
     """The package and the command start without HTTP, the packages of `replidict[serve]`, and the adapters."""
     extra = ["replidict.http", "starlette", "uvicorn", "h11", "anyio", "prometheus_client", "cronsim"]
@@ -332,7 +341,7 @@ def test_no_code_searches_the_text_of_our_errors() -> None:
     """Rewording a message must not change what happens. The two exceptions read errors of Python and of pydantic."""
     search = re.compile(r"""["A-Z] (not )?in str\((error|failure|refusal)|str\((error|failure|refusal)\)\.\w+with""")
     searching = {module for module in modules() if search.search(path_of(module).read_text())}
-    assert searching == {"command.formats.input_limits", "operations.typed.conversion"}
+    assert searching == {"cli.formats.input_limits", "calls.typed.conversion"}
 
 
 def test_pysyncobj_is_used_through_its_public_names() -> None:
@@ -343,16 +352,16 @@ def test_pysyncobj_is_used_through_its_public_names() -> None:
 def test_two_modules_import_pysyncobj() -> None:
     """The others take its names from them, so a reader sees at once what it is used for."""
     importers = {module for module in modules() if "from pysyncobj" in path_of(module).read_text()}
-    assert importers == {"protocol.transport", "runtime.poller"}
+    assert importers == {"messages.transport", "runtime.poller"}
 
 
 def test_the_state_machine_knows_no_outside() -> None:
     """The state machine imports no clock, no randomness, no threads and no I/O (guarantee: Identical everywhere)."""
-    for module in (each for each in modules() if folder_of(each) == "machine"):
-        own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
+    for module in (each for each in modules() if folder_of(each) == "fsm"):
+        own = {each for each in inner_imports(module) if folder_of(each) != "fsm"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
-        shared = {"machine.key_map": {"weakref"}, "machine.key_index": {"threading"}}.get(module, set())
+        shared = {"fsm.key_map": {"weakref"}, "fsm.key_index": {"threading"}}.get(module, set())
         assert {folder_of(each) for each in others} <= COMPUTES | shared, f"{module}: {others}"
         called = {ast.unparse(node.func) for node in nodes(module, ast.Call)}
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module
@@ -494,8 +503,14 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
     """Code that runs in a node's threads logs through `logging_thread`. Only the interfaces for programs, and threads
     that nobody waits for, log directly."""
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
-    allowed = {"runtime.logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
+    allowed = {
+        "runtime.logging_thread",
+        "aio.leadership",
+        "api.leadership",
+        "node.sharing.node_process",
+        "transport.sockets",
+    }
     allowed.add("runtime.systemd")  # for the main threads of `serve` and Patroni
-    allowed.add("schedules.loop")  # runs in a thread or task of the program
+    allowed.add("api.scheduling.loop")  # runs in a thread or task of the program
     allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
-    assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed
+    assert {module for module in direct if folder_of(module) not in ("cli", "http", "contrib")} == allowed

@@ -33,7 +33,7 @@ def test_a_command_loads_only_what_it_needs():
     """`get` needs neither the dict's API nor a node."""
     command = [sys.executable, "-X", "importtime", COMMAND, "get", "--help"]
     imported = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
-    assert "replidict.client" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
+    assert "replidict.client.rpc" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
 
 
 @pytest.mark.mostly_slow

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives import serialization
 
 from replidict import ReplicatedDict
 from replidict.errors import ReplidictError, SecurityError
+from replidict.node.lifecycle import node_runner
 from replidict.security import TLS, certificate_is_for, member_of, security_for, split_address
-from replidict.server import node_runner
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.wire import Certificates
 

@@ -39,8 +39,8 @@ SUITE = [
     "tests/aio/test_async_dict.py",
     "tests/node/test_cluster.py::test_restart_of_all",
     "tests/http/test_serve.py::test_the_exercise",
-    "tests/protocol/test_messages.py",
-    "tests/command/test_patterns.py",
+    "tests/messages/test_messages.py",
+    "tests/cli/test_patterns.py",
 ]
 """Single nodes, clusters, coroutines, HTTP served by the command, messages that a node must refuse, and parsers."""
 

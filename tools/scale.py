@@ -22,10 +22,10 @@ from unittest import mock
 from typing_extensions import override
 
 from replidict import Options
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator import network

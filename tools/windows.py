@@ -26,7 +26,7 @@ SUITE = [
     "tests/runtime/test_operating_system.py",
     "tests/runtime/test_windows.py",
     "tests/runtime/test_poller.py",
-    "tests/sharing/test_loopback.py",
+    "tests/node/sharing/test_loopback.py",
     "tests/api/test_dict.py",
     "tests/storage/test_store.py",
     "tests/node/test_cluster.py",
@@ -35,7 +35,7 @@ SUITE = [
     "tests/api/test_transactions.py",
     "tests/aio/test_async_dict.py",
     "tests/node/test_backup.py",
-    "tests/remote/test_connect.py",
+    "tests/client/test_connect.py",
 ]
 
 LEFT_OUT = "not everybody_has_a_turn and not takes_no_memory"

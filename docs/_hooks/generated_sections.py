@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import click
 
-from replidict.command.main import main
+from replidict.cli.main import main
 
 PLACEHOLDER = re.compile(r"<!-- site: commands -->.*?<!-- end -->", re.DOTALL)
 

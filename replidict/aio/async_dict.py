@@ -43,23 +43,23 @@ from replidict.api.transaction import Commit, Transaction
 from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
-from replidict.copy import queries
-from replidict.copy.calls import is_current
-from replidict.copy.waiting import Arguments, Returned, Waiter
+from replidict.calls import quotas, tokens
+from replidict.calls.answers import asking
+from replidict.calls.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
+from replidict.calls.awaited_reads import reading
+from replidict.calls.keyspace import warn_of_pattern
+from replidict.calls.lost_changes import check_read
+from replidict.calls.operations import ANY_REVISION
+from replidict.calls.remote_read_set import Answers
+from replidict.calls.revert import Reverted
+from replidict.calls.usage import FEW_KEYS, prepare_usage
+from replidict.calls.value_codec import Typing
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
-from replidict.machine.access.rights import Touch
-from replidict.machine.access.tokens import TokenRecord
-from replidict.operations import quotas, tokens
-from replidict.operations.answers import asking
-from replidict.operations.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
-from replidict.operations.awaited_reads import reading
-from replidict.operations.keyspace import warn_of_pattern
-from replidict.operations.lost_changes import check_read
-from replidict.operations.operations import ANY_REVISION
-from replidict.operations.remote_read_set import Answers
-from replidict.operations.revert import Reverted
-from replidict.operations.usage import FEW_KEYS, prepare_usage
-from replidict.operations.value_codec import Typing
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.access.tokens import TokenRecord
+from replidict.local_copy.calls import is_current
+from replidict.local_copy.waiting import Arguments, Returned, Waiter
+from replidict.messages import queries
 from replidict.options import Seconds
 from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
 from replidict.storage.backup import Backup

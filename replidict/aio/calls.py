@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from typing_extensions import override
 
-from replidict.copy.waiting import Returned
+from replidict.local_copy.waiting import Returned
 from replidict.runtime.cancellation import Cancellation
 from replidict.runtime.threads import OWN_THREADS
 

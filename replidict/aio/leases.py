@@ -6,7 +6,7 @@ from typing import Self
 
 from replidict.aio.waiting import Driver
 from replidict.api.leases import BaseLease
-from replidict.copy.leases import HeldLease
+from replidict.local_copy.leases import HeldLease
 
 
 class Lease(BaseLease):

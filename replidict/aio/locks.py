@@ -8,8 +8,8 @@ from typing_extensions import override
 
 from replidict.aio.waiting import Driver
 from replidict.api.locks import BaseLock, Held
-from replidict.copy.locks import LockSpec
 from replidict.errors import ReplidictError
+from replidict.local_copy.locks import LockSpec
 from replidict.options import Seconds
 
 

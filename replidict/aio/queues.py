@@ -18,14 +18,14 @@ from replidict.aio.workers import Worker
 from replidict.api.core import HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
+from replidict.api.scheduling.due_times import DueTimes, Zone
 from replidict.api.streams import BaseStream, Entry, RemoteEntryReader, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.api.workers import GRACE, BeforeDone
-from replidict.copy.leases import do_nothing
-from replidict.copy.waiting import Steps, Waiter
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.local_copy.leases import do_nothing
+from replidict.local_copy.waiting import Steps, Waiter
 from replidict.options import Seconds
-from replidict.schedules.due_times import DueTimes, Zone
 
 
 class HasDriver(HasCore[V], Protocol[V]):

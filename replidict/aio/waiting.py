@@ -1,4 +1,5 @@
-"""How coroutines wait for a node: they run the generators of `copy.waiting`, and are woken through their event loop.
+"""How coroutines wait for a node: they run the generators of `local_copy.waiting`, and are woken through their event
+loop.
 
 Each step of the node wakes an event loop only once, however many answers there are.
 
@@ -24,9 +25,9 @@ from weakref import WeakKeyDictionary, ref
 from typing_extensions import override
 
 from replidict.api.core import DictCore
-from replidict.copy.dict_copy import DictCopy, StepEnd
-from replidict.copy.proposals import Write
-from replidict.copy.waiting import Arguments, Returned, Steps, Waiter
+from replidict.local_copy.dict_copy import DictCopy, StepEnd
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import Arguments, Returned, Steps, Waiter
 from replidict.runtime.logging_thread import Logger
 
 logger = Logger(__name__)

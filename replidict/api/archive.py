@@ -13,21 +13,21 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore
 from replidict.api.views import contents
-from replidict.archive.changes import KeyHistory, StoredVersion
-from replidict.archive.files import Owner
-from replidict.archive.replay import Replay, best_state, check_when, reading
-from replidict.archive.sources import Contents
-from replidict.archive.urls import place_at
+from replidict.calls.arguments import warn_caller
+from replidict.calls.revert import Reverted, Reverting
+from replidict.client.local_link import LocalLink
+from replidict.client.network_link import NetworkLink
 from replidict.errors import brief, counted
-from replidict.machine.codec import DEFAULT_CODEC, Codec, value_of
-from replidict.machine.custom_codec import labelled
-from replidict.machine.equality import canonical_key_of
-from replidict.operations.arguments import warn_caller
-from replidict.operations.revert import Reverted, Reverting
-from replidict.remote.local_link import LocalLink
-from replidict.remote.network_link import NetworkLink
+from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, value_of
+from replidict.fsm.values.custom_codec import labelled
+from replidict.fsm.values.equality import canonical_key_of
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress
+from replidict.storage.archive.changes import KeyHistory, StoredVersion
+from replidict.storage.archive.files import Owner
+from replidict.storage.archive.replay import Replay, best_state, check_when, reading
+from replidict.storage.archive.sources import Contents
+from replidict.storage.archive.urls import place_at
 from replidict.storage.schema import NUMBERS_PER_SECOND
 
 logger = Logger(__name__)

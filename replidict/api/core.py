@@ -12,25 +12,25 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Protocol, Ty
 
 from typing_extensions import override
 
-from replidict.copy import queries
-from replidict.copy.calls import is_current, is_recent
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.effects import Row
-from replidict.copy.futures import Futures
-from replidict.copy.locks import infos_of
-from replidict.copy.runner import StopCallbacks
-from replidict.copy.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter
-from replidict.machine.codec import Codec
-from replidict.machine.custom_codec import labelled
-from replidict.operations.answers import asking
-from replidict.operations.arguments import keys_of, seconds_of, text_of
-from replidict.operations.awaited_reads import ask_without_waiting
-from replidict.operations.keyspace import Keyspace
-from replidict.operations.operations import Operations
-from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
+from replidict.api.scheduling.listing import TypedListing, is_hidden
+from replidict.calls.answers import asking
+from replidict.calls.arguments import keys_of, seconds_of, text_of
+from replidict.calls.awaited_reads import ask_without_waiting
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.operations import Operations
+from replidict.calls.value_codec import INHERITED, Typing, ValueCodec
+from replidict.fsm.values.codec import Codec
+from replidict.fsm.values.custom_codec import labelled
+from replidict.local_copy.calls import is_current, is_recent
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.futures import Futures
+from replidict.local_copy.locks import infos_of
+from replidict.local_copy.runner import StopCallbacks
+from replidict.local_copy.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter
+from replidict.messages import queries
+from replidict.messages.effects import Row
+from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.options import Options, Seconds
-from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.schedules.listing import TypedListing, is_hidden
 from replidict.status import LockInfo, Member, ProgramInfo, Status
 from replidict.storage.backup import Backup
 
@@ -143,7 +143,7 @@ class DictCore(Generic[K, V]):
         """Return the core of a newly opened dict. The runner is closed when the core is garbage-collected."""
         core = cls(runner, codec, options, timeout)
         core.copy.timeout = timeout
-        # When the interpreter exits, `copy.runner` closes all dicts that are still open.
+        # When the interpreter exits, `local_copy.runner` closes all dicts that are still open.
         weakref.finalize(core, runner.close_unreferenced).atexit = False
         return core
 

@@ -15,28 +15,28 @@ from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.views import seconds_until
 from replidict.api.watch import ANY, ChangeReader, Event
-from replidict.copy.calls import Prepared
-from replidict.copy.leases import do_nothing, milliseconds
-from replidict.copy.proposals import Write
-from replidict.copy.queries import Find, Pairs, Query, pack_text
-from replidict.copy.waiting import Steps, Waiter
+from replidict.calls import quotas
+from replidict.calls.answers import asking
+from replidict.calls.arguments import prefixes_to_copy as prefixes_to_copy
+from replidict.calls.arguments import seconds_of as seconds_of
+from replidict.calls.arguments import warn_caller as warn_caller
+from replidict.calls.operations import Modifiers
+from replidict.calls.prefetch import BATCH_MAX as BATCH_MAX
+from replidict.calls.prefetch import Prefetched as Prefetched
+from replidict.calls.prefetch import Prefetcher as Prefetcher
+from replidict.calls.quotas import max_bytes_of as max_bytes_of
 from replidict.errors import ClosedError, EncodingError, HistoryLost, TooLarge
 from replidict.errors import printable as printable
-from replidict.machine import commands as cmd
-from replidict.machine.access.rights import Touch
-from replidict.machine.access.rights import outermost as outermost
-from replidict.machine.access.rights import redacted as redacted
-from replidict.machine.outcomes import Item
-from replidict.operations import quotas
-from replidict.operations.answers import asking
-from replidict.operations.arguments import prefixes_to_copy as prefixes_to_copy
-from replidict.operations.arguments import seconds_of as seconds_of
-from replidict.operations.arguments import warn_caller as warn_caller
-from replidict.operations.operations import Modifiers
-from replidict.operations.prefetch import BATCH_MAX as BATCH_MAX
-from replidict.operations.prefetch import Prefetched as Prefetched
-from replidict.operations.prefetch import Prefetcher as Prefetcher
-from replidict.operations.quotas import max_bytes_of as max_bytes_of
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.access.rights import outermost as outermost
+from replidict.fsm.access.rights import redacted as redacted
+from replidict.fsm.outcomes import Item
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.leases import do_nothing, milliseconds
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.queries import Find, Pairs, Query, pack_text
 from replidict.options import OPTION_TYPES as OPTION_TYPES
 from replidict.options import parse_duration as parse_duration
 from replidict.options import parse_option as parse_option

@@ -11,19 +11,19 @@ from typing import Any
 
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
-from replidict.copy.queries import Jobs, Pairs, pack_text
-from replidict.copy.statistics import Recent
-from replidict.copy.waiting import acting_for as acting_for
+from replidict.api.scheduling.records import decode_record, described, records_of
+from replidict.calls.usage import prepare_usage
+from replidict.calls.value_codec import Typing, ValueCodec
 from replidict.errors import brief
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.queues import JobRecord
-from replidict.operations.usage import prepare_usage
-from replidict.operations.value_codec import Typing, ValueCodec
+from replidict.fsm.queues import JobRecord
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.statistics import Recent
+from replidict.local_copy.waiting import acting_for as acting_for
+from replidict.messages.copy_messages import NodeSettings
+from replidict.messages.queries import Jobs, Pairs, pack_text
+from replidict.node.lifecycle.node_runner import NodeRunner
+from replidict.node.sharing.attached_runner import AttachedRunner
 from replidict.options import NO_NETWORK, Options
-from replidict.protocol.copy_messages import NodeSettings
-from replidict.schedules.records import decode_record, described, records_of
-from replidict.server.node_runner import NodeRunner
-from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import Usage
 
 

@@ -12,11 +12,11 @@ from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, acquire, is_held, release
-from replidict.copy.futures import ELECTION_TIME
-from replidict.copy.locks import LockSpec
-from replidict.copy.waiting import LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
+from replidict.calls.arguments import check_has_run, check_iterates_nothing
 from replidict.errors import ClosedError, ReplidictError
-from replidict.operations.arguments import check_has_run, check_iterates_nothing
+from replidict.local_copy.futures import ELECTION_TIME
+from replidict.local_copy.locks import LockSpec
+from replidict.local_copy.waiting import LEADER_POLL, Steps, ThreadWaiter, Waiter, run, while_led
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import Latch, clock, in_node_thread
 

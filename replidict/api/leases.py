@@ -6,11 +6,11 @@ import threading
 from typing import Any, Self
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.copy.calls import local_cause, rounded
-from replidict.copy.leases import HeldLease
-from replidict.copy.proposals import result_of
-from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.errors import NotCommitted, raise_copy, waits_for_itself
+from replidict.local_copy.calls import local_cause, rounded
+from replidict.local_copy.leases import HeldLease
+from replidict.local_copy.proposals import result_of
+from replidict.local_copy.waiting import Pending, Steps, Waiter, run
 from replidict.runtime.threads import in_node_thread
 
 

@@ -9,12 +9,8 @@ from datetime import timedelta
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.copy.calls import NOTHING, rounded, why_unanswered
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, Spec, infos_of
-from replidict.copy.proposals import result_of
-from replidict.copy.queries import Holders
-from replidict.copy.waiting import ANSWER_TIME, Pending, Steps, Waiter
+from replidict.calls.answers import asking, before_write
+from replidict.calls.arguments import HAND_OVER, check_plain, check_takes, seconds_of, text_of, ttl_of
 from replidict.errors import (
     LockLost,
     LockTimeout,
@@ -26,9 +22,13 @@ from replidict.errors import (
     counted,
     waits_for_itself,
 )
-from replidict.machine.locks import EXCLUSIVE
-from replidict.operations.answers import asking, before_write
-from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, seconds_of, text_of, ttl_of
+from replidict.fsm.locks import EXCLUSIVE
+from replidict.local_copy.calls import NOTHING, rounded, why_unanswered
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.locks import ASKED, HELD, OVER, WAITING, LockRequest, LockSpec, Spec, infos_of
+from replidict.local_copy.proposals import result_of
+from replidict.local_copy.waiting import ANSWER_TIME, Pending, Steps, Waiter
+from replidict.messages.queries import Holders
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import SECONDS_MAX

@@ -14,7 +14,8 @@ from replidict.api.queues import JobCounts, JobInfo
 from replidict.api.streams import Entry
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event
-from replidict.autopilot_state import MemberChange
+from replidict.calls.revert import Reverted
+from replidict.fsm.autopilot_state import MemberChange
 from replidict.options import Options
 from replidict.security import TLS
 from replidict.status import LockInfo, Member, Status
@@ -33,12 +34,23 @@ def _move_to_package(kind: type) -> None:
 
 
 for _kind in (
-    Backup, Change, Entry, Event, JobCounts, JobInfo, LockInfo, Member, MemberChange, Options, Status, TLS, Versioned,
+    Backup, Change, Entry, Event, JobCounts, JobInfo, LockInfo, Member, MemberChange, Options, Reverted, Status, TLS,
+    Versioned,
 ):  # fmt: skip
     _move_to_package(_kind)
 
 # Old pickles name modules that no longer exist: `views` and `backup` in release 0.1.0, the other two in 0.2.0.
 # Those of 0.3.0 name `node.backups.Backup`, which that module still imports.
+# Up to 0.8.0, `Reverted` and `Codec` named the last ones. Their folders are listed because `import` looks for them.
 # `replidict` exports all their classes, so these names are aliases for it.
-for _name in ("views", "backup", "api.watched_changes", "node.online_backup"):
+for _name in (
+    "views",
+    "backup",
+    "api.watched_changes",
+    "node.online_backup",
+    "operations",
+    "operations.revert",
+    "machine",
+    "machine.codec",
+):
     sys.modules.setdefault(f"replidict.{_name}", sys.modules["replidict"])

@@ -15,15 +15,14 @@ from typing import Any, Generic, NamedTuple, Self, overload
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
 from replidict.api.schedules import Schedule
+from replidict.api.scheduling.due_times import DueTimes, Zone
+from replidict.api.scheduling.loop import record_key, remove_record, remove_records
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
 from replidict.api.workers import GRACE, BeforeDone, Worker
-from replidict.copy.calls import Prepared, rounded, why_unanswered
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.jobs import DONE, FAILED, FINISHED, GIVEN_BACK, LOST, RUNNING, Attempt, Ending, JobRequest, JobSpec
-from replidict.copy.leases import do_nothing, milliseconds
-from replidict.copy.locks import LockRequest
-from replidict.copy.queries import CountJobs, Jobs, pack_text
-from replidict.copy.waiting import Pending, Steps, Waiter
+from replidict.calls.arguments import number_of, seconds_of, text_of, ttl_of
+from replidict.calls.entries import STATES, check_state
+from replidict.calls.job_errors import error_text
+from replidict.calls.queues import adopting, change_job, check_priority, destroy
 from replidict.errors import (
     DecodingError,
     DictFull,
@@ -34,17 +33,29 @@ from replidict.errors import (
     ReplidictError,
     brief,
 )
-from replidict.machine import commands as cmd
-from replidict.machine.queues import ERROR_MAX, JobState, key_of
-from replidict.machine.queues import GIVEN_BACK as NO_REASON
-from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
-from replidict.operations.entries import STATES, check_state
-from replidict.operations.job_errors import error_text
-from replidict.operations.queues import adopting, change_job, check_priority, destroy
+from replidict.fsm import commands as cmd
+from replidict.fsm.queues import ERROR_MAX, JobState, key_of
+from replidict.fsm.queues import GIVEN_BACK as NO_REASON
+from replidict.local_copy.calls import Prepared, rounded, why_unanswered
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.jobs import (
+    DONE,
+    FAILED,
+    FINISHED,
+    GIVEN_BACK,
+    LOST,
+    RUNNING,
+    Attempt,
+    Ending,
+    JobRequest,
+    JobSpec,
+)
+from replidict.local_copy.leases import do_nothing, milliseconds
+from replidict.local_copy.locks import LockRequest
+from replidict.local_copy.waiting import Pending, Steps, Waiter
+from replidict.messages.queries import CountJobs, Jobs, pack_text
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.logging_thread import Logger
-from replidict.schedules.due_times import DueTimes, Zone
-from replidict.schedules.loop import record_key, remove_record, remove_records
 
 logger = Logger(__name__)
 

@@ -21,12 +21,8 @@ from contextlib import closing
 from typing import Any, Generic, Self
 
 from replidict.api.core import DictCore, Unpicklable, V
-from replidict.copy.calls import Prepared, rounded, why_unanswered
-from replidict.copy.dict_copy import OF_PARENT
-from replidict.copy.leases import HeldLease
-from replidict.copy.proposals import Write, refusal_in, result_of
-from replidict.copy.waiting import Pending, Steps, Waiter, run
-from replidict.copy.watch_history import Cursor, Interest
+from replidict.calls.arguments import ttl_of
+from replidict.calls.operations import PLAIN, Modifiers
 from replidict.errors import (
     HistoryLost,
     LeaseLost,
@@ -38,11 +34,15 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.machine import commands as cmd
-from replidict.machine.equality import canonical_key
-from replidict.machine.outcomes import Item
-from replidict.operations.arguments import ttl_of
-from replidict.operations.operations import PLAIN, Modifiers
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.calls import Prepared, rounded, why_unanswered
+from replidict.local_copy.dict_copy import OF_PARENT
+from replidict.local_copy.leases import HeldLease
+from replidict.local_copy.proposals import Write, refusal_in, result_of
+from replidict.local_copy.waiting import Pending, Steps, Waiter, run
+from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import in_node_thread

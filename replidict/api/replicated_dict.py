@@ -22,33 +22,15 @@ from replidict.api.leases import BaseLease, Lease, request_lease
 from replidict.api.locks import Held, Lock, Semaphore, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
+from replidict.api.scheduling.listing import page_without_records, without_records
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Transaction, check_page
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
-from replidict.archive.restoring import restore
-from replidict.archive.urls import upload_location
-from replidict.copy.calls import is_current
-from replidict.copy.effects import Row
-from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
-from replidict.errors import (
-    LeaseLost,
-    NotCommitted,
-    OutcomeUnknown,
-    ReadTimeout,
-    ReplidictError,
-    TransactionConflict,
-    brief,
-    noun_for,
-    raise_copy,
-)
-from replidict.machine.access.rights import Touch
-from replidict.machine.codec import DEFAULT_CODEC, Codec
-from replidict.machine.outcomes import Item
-from replidict.operations import quotas, tokens
-from replidict.operations.arguments import (
+from replidict.calls import quotas, tokens
+from replidict.calls.arguments import (
     HAND_OVER,
     addresses_of,
     check_has_run,
@@ -70,22 +52,40 @@ from replidict.operations.arguments import (
     warn_of_options,
     zone_of,
 )
-from replidict.operations.keyspace import warn_of_missing_separator, warn_of_pattern
-from replidict.operations.lost_changes import check_read, note_update, revision_read, warn_of_lost_update
-from replidict.operations.operations import ANY_REVISION, PLAIN
-from replidict.operations.revert import Reverted
-from replidict.operations.usage import prepare_usage
-from replidict.operations.value_codec import Typing, needs_key
+from replidict.calls.keyspace import warn_of_missing_separator, warn_of_pattern
+from replidict.calls.lost_changes import check_read, note_update, revision_read, warn_of_lost_update
+from replidict.calls.operations import ANY_REVISION, PLAIN
+from replidict.calls.revert import Reverted
+from replidict.calls.usage import prepare_usage
+from replidict.calls.value_codec import Typing, needs_key
+from replidict.client.connected_runner import ConnectedRunner
+from replidict.errors import (
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplidictError,
+    TransactionConflict,
+    brief,
+    noun_for,
+    raise_copy,
+)
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
+from replidict.local_copy.calls import is_current
+from replidict.local_copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
+from replidict.messages.copy_messages import NodeSettings
+from replidict.messages.effects import Row
+from replidict.messages.peer_messages import AddMember, RemoveMember
+from replidict.node.lifecycle.opening import locked, opener, taken_over
+from replidict.node.sharing.attached_runner import AttachedRunner
 from replidict.options import NO_NETWORK, Options, Seconds
-from replidict.protocol.copy_messages import NodeSettings
-from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.remote.connected_runner import ConnectedRunner
 from replidict.runtime.paths import warn_of_remote_directory, warn_of_remote_file
-from replidict.schedules.listing import page_without_records, without_records
 from replidict.security import TLS, Secret, Strings, member_of, secrets_of
-from replidict.server.opening import locked, opener, taken_over
-from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import LockInfo, Member, Quota, Status, TokenInfo, Usage
+from replidict.storage.archive.restoring import restore
+from replidict.storage.archive.urls import upload_location
 from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
 
@@ -818,7 +818,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Store a value.
 
         Args:
-            key: The key. It must be hashable and of a type that `replidict.machine.codec` lists.
+            key: The key. It must be hashable and of a type that `replidict.fsm.values.codec` lists.
             value: The value. Its type must be listed there, too. With a custom `codec`, the value can be anything
                 that the codec can encode.
             ttl: Seconds from the start of the call until the key expires, or None for no expiry. The key may expire

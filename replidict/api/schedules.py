@@ -10,16 +10,16 @@ from typing import Any, Self
 from weakref import WeakValueDictionary
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.api.scheduling.due_times import DueTimes
+from replidict.api.scheduling.loop import ScheduleLoop
+from replidict.api.scheduling.records import FOLDER
+from replidict.calls.arguments import check_has_run, check_plain, check_takes, text_of, warn_caller
+from replidict.calls.queues import check_priority
 from replidict.errors import brief
-from replidict.machine import commands as cmd
-from replidict.operations.arguments import check_has_run, check_plain, check_takes, text_of, warn_caller
-from replidict.operations.queues import check_priority
+from replidict.fsm import commands as cmd
+from replidict.local_copy.waiting import Steps, ThreadWaiter, Waiter
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Latch, in_node_thread
-from replidict.schedules.due_times import DueTimes
-from replidict.schedules.loop import ScheduleLoop
-from replidict.schedules.records import FOLDER
 
 logger = Logger(__name__)
 

@@ -10,20 +10,20 @@ from typing_extensions import override
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader, wait_for_node
-from replidict.copy.calls import Prepared
-from replidict.copy.effects import Answer
-from replidict.copy.queries import CountEntries, ReadEntries
-from replidict.copy.reads import QueryRead
-from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
-from replidict.copy.watch_history import Interest
+from replidict.calls.arguments import number_of, text_of
+from replidict.calls.entries import entries_of, last_of, length_of, series_of
+from replidict.calls.queues import adopting, destroy
 from replidict.errors import HistoryLost, brief
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode_key
-from replidict.machine.outcomes import Item
-from replidict.machine.queues import DIGITS, Series, key_of, number_in
-from replidict.operations.arguments import number_of, text_of
-from replidict.operations.entries import entries_of, last_of, length_of, series_of
-from replidict.operations.queues import adopting, destroy
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import DIGITS, Series, key_of, number_in
+from replidict.fsm.values.codec import decode_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.reads import QueryRead
+from replidict.local_copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
+from replidict.local_copy.watch_history import Interest
+from replidict.messages.effects import Answer
+from replidict.messages.queries import CountEntries, ReadEntries
 from replidict.options import Seconds
 from replidict.runtime.threads import in_node_thread
 

@@ -3,7 +3,7 @@
 Rules:
 
 1. After a conflict, the body runs again after a random pause, until the time or the attempts are used up.
-2. After `LOSSES` conflicts, the call waits for its turn instead (see `operations.turns`). So does a call whose keys
+2. After `LOSSES` conflicts, the call waits for its turn instead (see `calls.turns`). So does a call whose keys
    others are already taking turns at.
 3. A body that changes what it has read through the dict itself conflicts with itself, and each run repeats that write.
    The first such run gives a warning, and the second ends the call.
@@ -16,16 +16,16 @@ from typing import Any, Self
 
 from replidict.api.core import DictCore
 from replidict.api.transaction import Transaction, TransactionState, conflict, named, running_body
-from replidict.copy.calls import NOTHING, Prepared, rounded
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.waiting import ANSWER_TIME, Steps, Waiter, on_write
+from replidict.calls.arguments import warn_caller
+from replidict.calls.read_set import Changed
+from replidict.calls.remote_read_set import Answers, Unanswered
+from replidict.calls.turns import Turns
 from replidict.errors import TransactionConflict, brief
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode_key
-from replidict.operations.arguments import warn_caller
-from replidict.operations.read_set import Changed
-from replidict.operations.remote_read_set import Answers, Unanswered
-from replidict.operations.turns import Turns
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import decode_key
+from replidict.local_copy.calls import NOTHING, Prepared, rounded
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter, on_write
 from replidict.runtime.threads import in_node_thread
 
 FIRST_PAUSE = 0.001

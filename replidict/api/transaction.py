@@ -24,27 +24,27 @@ from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
 from replidict.api.leases import BaseLease
+from replidict.api.scheduling.listing import page_without_records, without_records
 from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
 from replidict.api.write_options import modifiers_of
-from replidict.copy.calls import Prepared
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.waiting import Steps, Waiter
+from replidict.calls.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
+from replidict.calls.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
+from replidict.calls.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
+from replidict.calls.queues import adopting
+from replidict.calls.read_set import ReadSet
+from replidict.calls.remote_read_set import RemoteReadSet
+from replidict.calls.value_codec import Typing, ValueCodec
+from replidict.calls.writeback import ValueSource, tracker_for
 from replidict.errors import EncodingError, ReplidictError, TooLarge, TransactionConflict, brief, raise_copy
-from replidict.machine import commands as cmd
-from replidict.machine.access.rights import Touch
-from replidict.machine.codec import decode_key
-from replidict.machine.key_range import KeyRange
-from replidict.machine.outcomes import Item
-from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
-from replidict.operations.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
-from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
-from replidict.operations.queues import adopting
-from replidict.operations.read_set import ReadSet
-from replidict.operations.remote_read_set import RemoteReadSet
-from replidict.operations.value_codec import Typing, ValueCodec
-from replidict.operations.writeback import ValueSource, tracker_for
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.codec import decode_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.waiting import Steps, Waiter
 from replidict.options import Seconds
-from replidict.schedules.listing import page_without_records, without_records
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -8,9 +8,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from typing_extensions import override
 
-from replidict.copy.dict_copy import DictCopy
 from replidict.errors import DecodingError, brief
-from replidict.machine.outcomes import Item
+from replidict.fsm.outcomes import Item
+from replidict.local_copy.dict_copy import DictCopy
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -13,12 +13,9 @@ from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, Typ
 from typing_extensions import override
 
 from replidict.api.core import DictCore, K, Unpicklable, V
-from replidict.copy.dict_copy import FALLBACK_TIME, DictCopy
-from replidict.copy.effects import Answer
-from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
-from replidict.copy.reads import QueryRead, Read, confirm
-from replidict.copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
-from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
+from replidict.api.scheduling.listing import is_hidden
+from replidict.calls.arguments import number_of, seconds_of
+from replidict.calls.keyspace import Keyspace
 from replidict.errors import (
     ClosedError,
     DecodingError,
@@ -29,14 +26,17 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.machine.access.touches import key_touch
-from replidict.machine.equality import canonical_key
-from replidict.machine.outcomes import Item, KeyChange
-from replidict.operations.arguments import number_of, seconds_of
-from replidict.operations.keyspace import Keyspace
+from replidict.fsm.access.touches import key_touch
+from replidict.fsm.outcomes import Item, KeyChange
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.dict_copy import FALLBACK_TIME, DictCopy
+from replidict.local_copy.reads import QueryRead, Read, confirm
+from replidict.local_copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
+from replidict.local_copy.watch_history import Cursor, Found, Interest, from_elsewhere
+from replidict.messages.effects import Answer
+from replidict.messages.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.options import Seconds
 from replidict.runtime.threads import Call, in_node_thread
-from replidict.schedules.listing import is_hidden
 
 # -- watched changes --------------------------------------------------------------------------------------------------
 #
@@ -492,7 +492,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
 # `Watch`: an iterator that returns each change to a dict once and in order, like a watch in etcd.
 #
 # A node keeps only the most recent changes in memory, so a reader that is too slow gets `HistoryLost`: see
-# `copy.watch_history`.
+# `local_copy.watch_history`.
 #
 # Rules:
 #

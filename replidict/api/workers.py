@@ -40,11 +40,7 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import Held, withdraw
-from replidict.copy.calls import NOTHING
-from replidict.copy.futures import ELECTION_TIME
-from replidict.copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
-from replidict.copy.locks import ASKED, LockRequest
-from replidict.copy.waiting import LEADER_POLL, Pending, Steps, ThreadWaiter, Waiter, while_led
+from replidict.calls.arguments import check_plain, check_runs, check_takes, number_of, seconds_of
 from replidict.errors import (
     ClosedError,
     DecodingError,
@@ -56,9 +52,13 @@ from replidict.errors import (
     brief,
     counted,
 )
-from replidict.machine.access.rights import Touch
-from replidict.machine.queues import OUT_OF_TIME
-from replidict.operations.arguments import check_plain, check_runs, check_takes, number_of, seconds_of
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.queues import OUT_OF_TIME
+from replidict.local_copy.calls import NOTHING
+from replidict.local_copy.futures import ELECTION_TIME
+from replidict.local_copy.jobs import UNTRIED, Ending, JobRequest, JobSpec
+from replidict.local_copy.locks import ASKED, LockRequest
+from replidict.local_copy.waiting import LEADER_POLL, Pending, Steps, ThreadWaiter, Waiter, while_led
 from replidict.options import Seconds
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.logging_thread import INTERVAL, Logger

@@ -7,10 +7,10 @@ from typing import Any
 from replidict.api.core import DictCore
 from replidict.api.leases import BaseLease
 from replidict.api.locks import Held
-from replidict.copy.leases import milliseconds
+from replidict.calls.arguments import ttl_of
+from replidict.calls.operations import PLAIN, Modifiers
 from replidict.errors import brief
-from replidict.operations.arguments import ttl_of
-from replidict.operations.operations import PLAIN, Modifiers
+from replidict.local_copy.leases import milliseconds
 from replidict.options import Seconds
 
 

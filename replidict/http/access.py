@@ -32,11 +32,11 @@ from replidict.aio.async_dict import find_token
 from replidict.api.internals import acting_for, core_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import AccessDenied, ReplidictError, brief, printable
+from replidict.fsm.access.rights import Touch, redacted
+from replidict.fsm.access.tokens import TokenRecord
 from replidict.http.limits import Responses
 from replidict.http.problems import Problem, problem_of
 from replidict.http.requests import path_of
-from replidict.machine.access.rights import Touch, redacted
-from replidict.machine.access.tokens import TokenRecord
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback

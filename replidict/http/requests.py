@@ -15,8 +15,8 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from replidict.api.transaction import Commit
+from replidict.fsm.values.codec import encode_key, to_json
 from replidict.http.problems import Problem
-from replidict.machine.codec import encode_key, to_json
 from replidict.options import parse_duration
 
 # -- request parameters -----------------------------------------------------------------------------------------------

@@ -28,13 +28,13 @@ from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
 from replidict.errors import AccessDenied, DecodingError, EncodingError, HistoryLost, ReplidictError
+from replidict.fsm.values.codec import Json, to_json
 from replidict.http.access import Caller, caller_of
 from replidict.http.limits import Bulkhead
 from replidict.http.prefixes import LargestPrefixes, prefix_rows
 from replidict.http.problems import Problem
 from replidict.http.requests import json_of, parameters_of
 from replidict.http.values import StoredValues
-from replidict.machine.codec import Json, to_json
 from replidict.runtime.shares import Shares
 from replidict.status import LockInfo, Member, ProgramInfo, Quota, Status, Usage, busiest_first
 from replidict.version import __version__

@@ -1,1 +1,1 @@
-"""Runs in a member of the cluster: the copy of the dict that has a Raft engine and a store."""
+"""Runs in a member of the cluster. `raft_node` is its copy of the dict, and `lifecycle` opens and closes it."""

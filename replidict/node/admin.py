@@ -18,7 +18,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from replidict.copy.calls import rounded
 from replidict.errors import (
     ClosedError,
     NotCommitted,
@@ -31,9 +30,10 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
+from replidict.local_copy.calls import rounded
+from replidict.messages.member_names import without_id
+from replidict.messages.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.member_names import without_id
-from replidict.protocol.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
 from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Latch, clock, in_node_thread
 from replidict.security import Security, is_loopback, split_address

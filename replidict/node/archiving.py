@@ -1,6 +1,7 @@
 """A member's share in `archive=`: whether it is the one that uploads, when it does, and how far the archive is behind.
 
-`archive.upload` decides what is uploaded. It is safe without these rules, which only avoid doing the work twice.
+`storage.archive.upload` decides what is uploaded. It is safe without these rules, which only avoid doing the work
+twice.
 
 Rules:
 
@@ -30,15 +31,15 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from replidict.archive.upload import Uploader
 from replidict.errors import ReplidictError
-from replidict.machine.outcomes import Changes, Outcome
+from replidict.fsm.outcomes import Changes, Outcome
+from replidict.messages.peer_messages import Archived
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.peer_messages import Archived
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, Call, HelperThread, Latch, OwnThread, clock
 from replidict.status import LEAST_LAG
+from replidict.storage.archive.upload import Uploader
 
 logger = Logger(__name__)
 

@@ -1,4 +1,4 @@
-"""Assembles a node. `server.node_runner` and the simulator both do that here, so they run the same node.
+"""Assembles a node. `node.lifecycle.node_runner` and the simulator both do that here, so they run the same node.
 
 Each part gets the earlier parts in its constructor. What an earlier part has to tell a later one, it tells its
 listener, `NodeParts`, which passes it on.
@@ -11,13 +11,13 @@ from functools import partial
 
 from typing_extensions import override
 
-from replidict.archive.upload import Uploader
 from replidict.node.archiving import Archiving
 from replidict.node.backups import Automatic, Backups, SnapshotListener
 from replidict.node.environment import Environment, MemberSettings
 from replidict.node.file_check import FileCheck
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import NodeListener, RaftNode
+from replidict.storage.archive.upload import Uploader
 from replidict.storage.store import Store
 
 

@@ -17,8 +17,15 @@ from pathlib import Path
 from threading import get_ident
 from typing import Protocol
 
-from replidict.archive.files import SnapshotFile
-from replidict.archive.node_files import (
+from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
+from replidict.local_copy.waiting import Waiter, run
+from replidict.node.environment import Environment
+from replidict.node.raft_node import RaftNode
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import sync
+from replidict.storage import schema, snapshot
+from replidict.storage.archive.files import SnapshotFile
+from replidict.storage.archive.node_files import (
     EXTRA,
     SNAPSHOTS,
     UNREADABLE,
@@ -27,13 +34,6 @@ from replidict.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.copy.waiting import Waiter, run
-from replidict.errors import ReadTimeout, ReplidictError, StorageError, raise_copy
-from replidict.node.environment import Environment
-from replidict.node.raft_node import RaftNode
-from replidict.runtime.logging_thread import Logger
-from replidict.runtime.operating_system import sync
-from replidict.storage import schema, snapshot
 from replidict.storage.atomic_files import remove, sync_name
 from replidict.storage.backup import Backup, make_backup, not_made
 from replidict.storage.damage import FAILURES, is_damage

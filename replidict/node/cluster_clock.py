@@ -14,7 +14,7 @@ Rules:
    have entries that the leader has never seen, and whose deadlines were set by a clock that was behind.
 5. A restarted node counts its downtime if it knows it for certain (see `storage.last_run`). The clocks of the nodes may
    then differ by a whole outage, which is why rules 3 and 4 matter.
-6. While a `Tick` leaves work over (see `machine.coordination`), the leader appends another one as soon as it has
+6. While a `Tick` leaves work over (see `fsm.coordination`), the leader appends another one as soon as it has
    applied the last. So writes wait for at most one of them.
 """
 
@@ -22,8 +22,8 @@ from __future__ import annotations
 
 from math import ceil, floor, inf
 
-from replidict.machine import commands as cmd
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
 from replidict.raft.engine import Engine
 from replidict.storage.last_run import LastRun
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from replidict.machine.codec import Codec
+from replidict.fsm.values.codec import Codec
 from replidict.node.founder_check import StatusAt
 from replidict.options import Options
 from replidict.raft.discovery.autopilot import NodeIdAt

@@ -31,7 +31,7 @@ from __future__ import annotations
 import logging
 from math import inf
 
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.options import NO_NETWORK
 from replidict.raft.engine import Engine
 from replidict.raft.peer import Peer

@@ -12,9 +12,6 @@ from contextlib import closing, suppress
 from functools import partial
 from math import inf
 
-from replidict.archive.files import SegmentFile, SnapshotFile
-from replidict.archive.node_files import check_file
-from replidict.archive.places import Folder
 from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.node.backups import Backups
 from replidict.node.environment import Environment
@@ -22,6 +19,9 @@ from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import drop_cached
+from replidict.storage.archive.files import SegmentFile, SnapshotFile
+from replidict.storage.archive.node_files import check_file
+from replidict.storage.archive.places import Folder
 from replidict.storage.damage import is_unreadable
 from replidict.storage.database import check_inside, path_of, refusing
 from replidict.storage.lost_files import FilesLostError

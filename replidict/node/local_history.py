@@ -29,16 +29,16 @@ from operator import attrgetter
 
 from typing_extensions import override
 
-from replidict.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
-from replidict.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
-from replidict.archive.places import UNFINISHED, Folder, make_folder
 from replidict.errors import ReplidictError, StorageError
+from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Automatic
 from replidict.node.environment import Environment
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
+from replidict.storage.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
+from replidict.storage.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
+from replidict.storage.archive.places import UNFINISHED, Folder, make_folder
 from replidict.storage.atomic_files import remove
 from replidict.storage.damage import describe_error
 from replidict.storage.log import ROWS_AT_ONCE

@@ -14,35 +14,35 @@ from typing import Any, Protocol
 
 from typing_extensions import override
 
-from replidict.archive.stamps import Stamper
-from replidict.copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
-from replidict.copy.leases import do_nothing
-from replidict.copy.loop import LONGEST_PAUSE
-from replidict.copy.reads import Read
 from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, printable
-from replidict.machine import commands as cmd
-from replidict.machine.access.rights import redacted
-from replidict.machine.outcomes import Changes, Outcome
-from replidict.machine.size.total import size_of
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import redacted
+from replidict.fsm.outcomes import Changes, Outcome
+from replidict.fsm.size.total import size_of
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
+from replidict.local_copy.leases import do_nothing
+from replidict.local_copy.loop import LONGEST_PAUSE
+from replidict.local_copy.reads import Read
+from replidict.messages.peer_messages import Archived
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.node.environment import Environment, MemberSettings
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.founder_check import FounderCheck
 from replidict.node.missing_leader import MISREADS_WAITING_FOR, has_lost_directory, why_no_leader
+from replidict.node.repair.leader import RepairCoordinator
+from replidict.node.repair.running import LastRepair, MemberFile
 from replidict.node.size_limit import LOG_SHARE, LimitKeeper, fitted
 from replidict.options import NO_NETWORK
-from replidict.protocol.peer_messages import Archived
 from replidict.raft.discovery.founding import Newcomer
 from replidict.raft.discovery.votes import Place
 from replidict.raft.engine import Engine
 from replidict.raft.listener import EngineListener
-from replidict.repair.leader import RepairCoordinator
-from replidict.repair.running import LastRepair, MemberFile
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.security import named_among
 from replidict.status import Status
+from replidict.storage.archive.stamps import Stamper
 from replidict.storage.directory import InitialState
 from replidict.storage.last_run import LastRun
 from replidict.storage.schema import Identity, is_founder_alone

@@ -18,12 +18,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from replidict.copy.proposals import Proposals
-from replidict.copy.watch_history import History
-from replidict.machine import commands as cmd
-from replidict.machine.size.limit import SizeLimit
-from replidict.machine.size.total import size_of
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.size.limit import SizeLimit
+from replidict.fsm.size.total import size_of
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.proposals import Proposals
+from replidict.local_copy.watch_history import History
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.memory_guard import SMALL_HISTORY, SMALL_LOG, MemoryGuard
 from replidict.options import NO_NETWORK, MiB, Options

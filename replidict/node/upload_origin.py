@@ -10,12 +10,12 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from replidict.archive.upload import NodeFacts, UploadOrigin
-from replidict.copy.waiting import Waiter, run
+from replidict.local_copy.waiting import Waiter, run
+from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Backups
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.peer_messages import Entry
+from replidict.storage.archive.upload import NodeFacts, UploadOrigin
 from replidict.storage.atomic_files import remove
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.snapshot import Snapshot

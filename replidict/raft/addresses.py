@@ -1,6 +1,6 @@
 """Maps each member's name to the address at which it can be reached now, and each caller to a member.
 
-The rest of the engine knows a member by its name (see `protocol.member_names`), which a configuration ties to one node
+The rest of the engine knows a member by its name (see `messages.member_names`), which a configuration ties to one node
 id. With `discover`, a directory may be opened at another address. That changes no name and no configuration.
 
 A name passes to another node only after its member was forgotten or removed. The entry that gives it away also renames
@@ -20,7 +20,7 @@ Rules:
 
 from __future__ import annotations
 
-from replidict.protocol.peer_messages import Acknowledged, LinksAre
+from replidict.messages.peer_messages import Acknowledged, LinksAre
 from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState
 from replidict.runtime.logging_thread import Logger

@@ -22,11 +22,11 @@ from typing import Self
 
 import msgspec
 
-from replidict.autopilot_state import AutopilotState, MemberChange
-from replidict.machine import commands as cmd
-from replidict.machine.commands import Configuration
-from replidict.protocol.member_names import with_id
-from replidict.protocol.peer_messages import Entry, MembersAre
+from replidict.fsm import commands as cmd
+from replidict.fsm.autopilot_state import AutopilotState, MemberChange
+from replidict.fsm.commands import Configuration
+from replidict.messages.member_names import with_id
+from replidict.messages.peer_messages import Entry, MembersAre
 from replidict.security import named_among
 from replidict.storage import schema
 

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Callable
 from math import inf
 
-from replidict.protocol.peer_messages import DigestAt
+from replidict.messages.peer_messages import DigestAt
 from replidict.raft.configurations import MemberSet
 from replidict.raft.divergence import stop_diverged
 from replidict.raft.peer import Peer

@@ -11,8 +11,8 @@ import shlex
 from typing import NoReturn
 
 from replidict.errors import StorageError
-from replidict.machine import term_ids
-from replidict.machine.state_machine import LoadedState
+from replidict.fsm import term_ids
+from replidict.fsm.state_machine import LoadedState
 from replidict.raft.fsm import FSM
 from replidict.raft.state import RaftState
 from replidict.storage.directory import leave_note

@@ -24,7 +24,7 @@ import logging
 from functools import partial
 from typing import NoReturn
 
-from replidict.protocol.peer_messages import Link, MembersReply, MembersRequest, Process
+from replidict.messages.peer_messages import Link, MembersReply, MembersRequest, Process
 from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, TransportInterface
 from replidict.raft.peer import Peer

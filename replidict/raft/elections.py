@@ -8,9 +8,9 @@ from math import inf
 from typing import NamedTuple, NoReturn
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
-from replidict.machine import commands as cmd
-from replidict.protocol.client_messages import SupersedeRequest
-from replidict.protocol.peer_messages import AppendReply, ConfirmLeader, RequestVote, TimeoutNow, VoteReply
+from replidict.fsm import commands as cmd
+from replidict.messages.client_messages import SupersedeRequest
+from replidict.messages.peer_messages import AppendReply, ConfirmLeader, RequestVote, TimeoutNow, VoteReply
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
 from replidict.raft.peer import Peer
 from replidict.raft.state import LEADER, RaftState, Role
@@ -498,7 +498,7 @@ class LeaderDeath:
 # -- superseded -------------------------------------------------------------------------------------------------------
 #
 # Stops a node whose cluster was recovered elsewhere: the cluster had lost its quorum, and a new one was founded from
-# one member's disk (see `storage.offline` and `server.supersede_notifier`).
+# one member's disk (see `storage.offline` and `node.cluster.supersede_notifier`).
 #
 # Rules:
 #

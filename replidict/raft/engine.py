@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from replidict.errors import StorageError, removed
-from replidict.machine.state_machine import LoadedState
+from replidict.fsm.state_machine import LoadedState
+from replidict.messages import peer_messages as msg
+from replidict.messages.transport import Node
 from replidict.options import Options
-from replidict.protocol import peer_messages as msg
-from replidict.protocol.transport import Node
 from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.digest_comparison import DigestComparison

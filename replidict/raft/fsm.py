@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from replidict.machine.coordination import SystemRows
-from replidict.machine.outcomes import Changes, Outcome
-from replidict.machine.state_machine import LoadedState, ReplacedState
-from replidict.machine.term_ids import TermIds
+from replidict.fsm.coordination import SystemRows
+from replidict.fsm.outcomes import Changes, Outcome
+from replidict.fsm.state_machine import LoadedState, ReplacedState
+from replidict.fsm.term_ids import TermIds
 
 
 class FSM(ReplacedState, Protocol):

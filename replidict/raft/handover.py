@@ -35,7 +35,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from replidict.protocol.peer_messages import Fitness
+from replidict.messages.peer_messages import Fitness
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.peer import Peer
 from replidict.raft.reconfiguration import LeadershipTransfer

@@ -30,9 +30,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from replidict.errors import StorageError
-from replidict.machine.outcomes import Item
-from replidict.machine.state_machine import LoadedState
-from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
+from replidict.fsm.outcomes import Item
+from replidict.fsm.state_machine import LoadedState
+from replidict.messages.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.divergence import check_snapshot
 from replidict.raft.elections import Elections
 from replidict.raft.fsm import FSM

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from replidict.protocol.peer_messages import Link, LinksAre
+from replidict.messages.peer_messages import Link, LinksAre
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from replidict.machine.outcomes import Changes, Outcome
-from replidict.protocol.peer_messages import Archived
+from replidict.fsm.outcomes import Changes, Outcome
+from replidict.messages.peer_messages import Archived
 from replidict.version import Release
 
 

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, LinksTried, Message, SnapshotReply
-from replidict.protocol.transport import Node
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import AppendReply, Entry, LeaderReply, LinksTried, Message, SnapshotReply
+from replidict.messages.transport import Node
 from replidict.raft.divergence import check_conflict
 from replidict.raft.peer import Peer
 from replidict.raft.state import LEADER, RaftState
@@ -217,7 +217,7 @@ class Outbox:
 
 
 Stamping = Callable[[bytes, int], bytes]
-"""Takes a command and the leader's term, and returns the command to append (see `archive.stamps`)."""
+"""Takes a command and the leader's term, and returns the command to append (see `storage.archive.stamps`)."""
 
 
 class ReplicatedLog:

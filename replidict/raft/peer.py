@@ -6,8 +6,8 @@ from collections import deque
 from math import inf
 from typing import NamedTuple
 
-from replidict.protocol.peer_messages import DigestAt, Fitness, LinksAre, Process
-from replidict.protocol.transport import Node
+from replidict.messages.peer_messages import DigestAt, Fitness, LinksAre, Process
+from replidict.messages.transport import Node
 from replidict.version import Release
 
 DEFAULT_PRIORITY = 1

@@ -26,14 +26,14 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from replidict.options import CLOCK_DRIFT
-from replidict.protocol.peer_messages import (
+from replidict.messages.peer_messages import (
     AppendEntries,
     ConfirmLeader,
     LeaderConfirmed,
     ReadIndexReply,
     ReadIndexRequest,
 )
+from replidict.options import CLOCK_DRIFT
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.errors import ReplidictError, counted
-from replidict.machine import commands as cmd
-from replidict.protocol.member_names import MOVING_LEVEL, with_id, without_id
-from replidict.protocol.peer_messages import (
+from replidict.fsm import commands as cmd
+from replidict.messages.member_names import MOVING_LEVEL, with_id, without_id
+from replidict.messages.peer_messages import (
     WHY_MAX,
     AddMember,
     Change,

@@ -8,8 +8,8 @@ from math import inf
 import msgspec
 
 from replidict.errors import StorageError
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import (
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import (
     AppendEntries,
     AppendReply,
     CommitTo,

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
-from replidict.protocol.peer_messages import TRIAL_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
+from replidict.messages.peer_messages import TRIAL_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
 from replidict.raft.state import QuorumRounds, RaftState

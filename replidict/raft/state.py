@@ -12,10 +12,10 @@ from enum import Enum
 from math import inf
 from pathlib import Path
 
-from replidict.autopilot_state import MemberChange
+from replidict.fsm.autopilot_state import MemberChange
+from replidict.messages.member_names import placeholder, translated, without_id
+from replidict.messages.peer_messages import Fitness
 from replidict.options import Options
-from replidict.protocol.member_names import placeholder, translated, without_id
-from replidict.protocol.peer_messages import Fitness
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.listener import EngineListener
 from replidict.raft.peer import Peer

@@ -21,8 +21,8 @@ import msgspec
 
 from replidict.errors import DamagedStorageError, RemovedError, StorageError
 from replidict.errors import InUseError as InUseError  # earlier releases pickled it under this name
-from replidict.machine.size.limit import LIMIT_ROW, decode_limit
-from replidict.protocol.discovery_messages import Promises
+from replidict.fsm.size.limit import LIMIT_ROW, decode_limit
+from replidict.messages.discovery_messages import Promises
 from replidict.runtime.operating_system import sync
 from replidict.runtime.paths import FILE_NAME as FILE_NAME
 from replidict.runtime.paths import expand_home
@@ -50,7 +50,7 @@ JOINING = "joining"
 """Has the id of a node that is about to join a cluster. Such a directory never founds one."""
 
 MEMBER = "member"
-"""Identifies a member even if its database is lost (see `repair.files`)."""
+"""Identifies a member even if its database is lost (see `node.repair.files`)."""
 
 A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""

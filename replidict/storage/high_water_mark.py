@@ -60,7 +60,7 @@ class HighWaterMark:
             """This node has applied its log at least up to this index. 0 if that is unknown."""
             index, term = self._read(_APPLIED_TERM, 2 * _SECTOR + _APPLIED.size + _CRC.size)
             self.applied_term = term if index == self.applied else 0
-            """The `fingerprint` of that entry's term id (see `machine.term_ids`). 0 if that is unknown."""
+            """The `fingerprint` of that entry's term id (see `fsm.term_ids`). 0 if that is unknown."""
             self.wal_bytes, self.copied_index = self._read(_WAL, _WAL_AT)
             """The write-ahead log has a header and at least `wal_bytes`, which is 0 if it may be empty or missing.
             The node has copied no log entry after `copied_index` from there to the database."""

@@ -9,7 +9,7 @@ from contextlib import closing
 from itertools import islice
 from typing import TypeAlias
 
-from replidict.protocol.peer_messages import Entry
+from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
 from replidict.storage.schema import Damage, LogStart, checked, has_large, log_crc
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replidict.protocol.discovery_messages import Promises
-from replidict.protocol.member_names import MOVING_LEVEL
-from replidict.protocol.peer_messages import Acknowledged
+from replidict.messages.discovery_messages import Promises
+from replidict.messages.member_names import MOVING_LEVEL
+from replidict.messages.peer_messages import Acknowledged
 from replidict.storage import schema
 from replidict.storage.directory import InitialState, write_initial_metadata
 from replidict.storage.log import CachedLog

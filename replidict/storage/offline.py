@@ -15,11 +15,11 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.errors import DamagedStorageError, RemovedError, ReplidictError, StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.state_machine import StateMachine
-from replidict.protocol.member_names import without_id
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages.member_names import without_id
+from replidict.messages.peer_messages import Entry
 from replidict.runtime.operating_system import sqlite_uri
 from replidict.storage import atomic_files, directory, schema
 from replidict.storage.damage import FAILURES, damaged, is_io_error, is_unreadable

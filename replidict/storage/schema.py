@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from replidict.autopilot_state import AutopilotState
-from replidict.machine import commands as cmd
-from replidict.protocol.discovery_messages import Promises
-from replidict.protocol.peer_messages import Acknowledged, Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.autopilot_state import AutopilotState
+from replidict.messages.discovery_messages import Promises
+from replidict.messages.peer_messages import Acknowledged, Entry
 from replidict.runtime.crc import crc32
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL

@@ -40,10 +40,10 @@ from typing import Any
 import msgspec
 
 from replidict.errors import EncodingError, brief, counted
-from replidict.machine.access.rights import redacted
-from replidict.machine.equality import canonical_key
-from replidict.machine.outcomes import Changes
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm.access.rights import redacted
+from replidict.fsm.outcomes import Changes
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.equality import canonical_key
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema

@@ -23,9 +23,9 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from replidict.errors import StorageError
-from replidict.machine.commands import raises_level
-from replidict.machine.state_machine import LoadedState, StateMachine
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm.commands import raises_level
+from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.messages.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.memory import release_freed_memory

@@ -16,12 +16,12 @@ from typing import Any, Self, TypeVar
 
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError, counted
-from replidict.machine.codec import DEFAULT_CODEC, Codec
+from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
+from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
 from replidict.security import split_address
-from replidict.server.node_runner import NodeRunner
 from replidict.testing.faults import Clock, Failure, arm, have_passed, nothing_is_due, steal_lock
 
 # -- ports ------------------------------------------------------------------------------------------------------------

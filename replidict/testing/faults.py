@@ -11,10 +11,10 @@ from typing import Any
 from replidict.aio.async_dict import AsyncDict
 from replidict.api.internals import dict_of
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.copy.calls import NOTHING
-from replidict.copy.proposals import Proposals, Write
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.local_copy.calls import NOTHING
+from replidict.local_copy.proposals import Proposals, Write
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds, as_seconds
 from replidict.runtime.threads import clock

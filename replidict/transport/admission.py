@@ -13,10 +13,10 @@ from typing import Literal, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from replidict.machine.access.rights import Access
-from replidict.protocol.client_messages import Answer, FailedAnswer, Request, WriteRequest
-from replidict.protocol.failures import pack
-from replidict.protocol.peer_messages import encode
+from replidict.fsm.access.rights import Access
+from replidict.messages.client_messages import Answer, FailedAnswer, Request, WriteRequest
+from replidict.messages.failures import pack
+from replidict.messages.peer_messages import encode
 from replidict.runtime.shares import Shares
 from replidict.transport.framing import frame
 from replidict.transport.sockets import SocketConnection

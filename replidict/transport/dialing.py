@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from replidict.errors import ReplidictError
-from replidict.protocol.transport import Node
+from replidict.messages.transport import Node
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import CallInThread, Returned, clock
 from replidict.security import is_loopback, split_address

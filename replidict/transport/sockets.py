@@ -12,7 +12,7 @@ from math import inf
 from typing import Any
 
 from replidict.errors import ReplidictError
-from replidict.protocol.transport import Node
+from replidict.messages.transport import Node
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle

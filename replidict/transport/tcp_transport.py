@@ -12,10 +12,10 @@ from typing import Any, Protocol
 
 from typing_extensions import override
 
+from replidict.messages.client_messages import Request
+from replidict.messages.peer_messages import Lineage, MembersAre, Message, Process, encode
+from replidict.messages.transport import Node, Transport
 from replidict.options import FRAME_MAX
-from replidict.protocol.client_messages import Request
-from replidict.protocol.peer_messages import Lineage, MembersAre, Message, Process, encode
-from replidict.protocol.transport import Node, Transport
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.poller import Poller
 from replidict.security import Security

@@ -112,7 +112,7 @@ OPTIONS = replace(STEADY, durability="process", scrub_bytes_per_second=0)
 
 def test_other_keys_watches_queues_and_quotas_cost_a_call_nothing(tmp_path, work, monkeypatch):
     """That holds in the caller, with or without a copy, in its node, and on a follower."""
-    monkeypatch.setattr("replidict.machine.key_runs.RUN", 100)  # fewer keys than this are scanned
+    monkeypatch.setattr("replidict.fsm.key_runs.RUN", 100)  # fewer keys than this are scanned
     with cluster(tmp_path, 2, options=OPTIONS, timeout=60) as nodes, ExitStack() as stack:
         leader = leader_of(nodes)
         [follower] = [node for node in nodes if node is not leader]

@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from replidict import DecodingError, EncodingError, Options, ReplicatedDict
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.custom_codec import LABEL_LEVEL, labelled
-from replidict.machine.state_machine import StateMachine
-from replidict.server import codec_relay
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.fsm.values.custom_codec import LABEL_LEVEL, labelled
+from replidict.node.relays import codec_relay
 from tests.support import state_machine
 from tests.support.clusters import QUICK, free_addresses, open_member, wait_until
 from tests.support.command import out, run

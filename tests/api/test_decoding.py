@@ -13,10 +13,10 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import DecodingError, EncodingError, ReplicatedDict
-from replidict.command.keys import _decoded
-from replidict.command.main import main
-from replidict.machine.codec import decode, encode, encode_key
-from replidict.protocol.client_messages import EncodedEntry
+from replidict.cli.keys import _decoded
+from replidict.cli.main import main
+from replidict.fsm.values.codec import decode, encode, encode_key
+from replidict.messages.client_messages import EncodedEntry
 from replidict.version import THIS
 from tests.support.clusters import KINDS_BY_SPEED, QUICK, Dict, alone, free_addresses, wait_until
 from tests.support.concurrency import in_threads

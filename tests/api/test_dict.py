@@ -34,12 +34,12 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, Codec, encode_key
-from replidict.machine.state_machine import StateMachine
-from replidict.operations.keyspace import Keyspace
-from replidict.operations.operations import PLAIN, Operations
-from replidict.operations.value_codec import ValueCodec
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.operations import PLAIN, Operations
+from replidict.calls.value_codec import ValueCodec
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, encode_key
 from tests.support.clusters import QUICK, Dict, wait_until
 from tests.support.concurrency import in_threads
 from tests.support.internals import copy_of

@@ -27,10 +27,10 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api.internals import let_attach
-from replidict.copy.leases import HeldLease
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read, Reads, confirm
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.local_copy.leases import HeldLease
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
 from tests.support.clusters import (
     Dict,
@@ -270,7 +270,7 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
 @pytest.mark.needs_copy("only the node knows what the read waits for")
 def test_a_read_that_times_out_behind_a_backlog_says_so(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names the keys that are still being removed, and doesn't blame the other members."""
-    monkeypatch.setattr("replidict.machine.coordination.CoordinationState.needs_tick", False)
+    monkeypatch.setattr("replidict.fsm.coordination.CoordinationState.needs_tick", False)
     d.set_many(dict.fromkeys(range(5000), 1), ttl=0.01)
     wait_until(lambda: d.status().expired > 0, "the first piece is removed")
 
@@ -350,7 +350,7 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
 
 def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While all machines are down, time stands still for ttls. Keys and locks then have as much left as before."""
-    monkeypatch.setattr("replidict.server.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
+    monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
         d.set("k", 1, ttl=900)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm.state_machine import StateMachine
 
 
 @dataclass

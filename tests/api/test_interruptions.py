@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError
-from replidict.copy import futures, key_ranges
+from replidict.local_copy import futures, key_ranges
 from replidict.runtime import logging_thread
 from replidict.runtime.threads import OwnThread, Workers
 from tests.support.clusters import (
@@ -162,7 +162,7 @@ def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, 
     program = """
 import sys, threading, replidict
 seen, locks, leases, errors = set(), [], [], []
-names = ("copy/leases.py", "copy/locks.py", "replidict/runtime/threads.py", "api/locks.py")
+names = ("local_copy/leases.py", "local_copy/locks.py", "replidict/runtime/threads.py", "api/locks.py")
 def trace(frame, event, _):
     if not frame.f_code.co_filename.endswith(names):
         return trace
@@ -293,8 +293,8 @@ def test_a_handler_may_interrupt_the_start_of_a_thread(tmp_path: Path) -> None:
 import sys, threading
 from replidict import ReplicatedDict, StorageError
 from replidict.api.internals import core_of
-from replidict.client import Client
-from replidict.protocol import client_messages as msg
+from replidict.client.rpc import Client
+from replidict.messages import client_messages as msg
 from replidict.security import security_for
 
 def fail():
@@ -424,7 +424,7 @@ def test_a_node_does_not_wait_for_a_logging_handler(any_dict: Dict) -> None:
         kept[record.getMessage()] = record
 
     with handled_by(keep):
-        own = logging_thread.Logger("replidict.copy.dict_copy")
+        own = logging_thread.Logger("replidict.local_copy.dict_copy")
         before = time.time()
         copy_of(d).call(lambda: own.info("a line of %s", "the node")).result(TIMEOUT)
         d["k"] = 1

@@ -18,7 +18,7 @@ from replidict import (
     OutcomeUnknown,
     ReplidictError,
 )
-from replidict.machine.coordination import PIECE
+from replidict.fsm.coordination import PIECE
 from replidict.testing import fail_next
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until

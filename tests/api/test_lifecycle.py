@@ -2,7 +2,7 @@
 
 A test that opens its dict by a path is about what only a member has: a directory, a disk, a port and peers. So are
 most tests of forks, because a child abandons a node, but gets an attached or connected dict of its own.
-`tests/remote/` and `tests/sharing/` show that.
+`tests/client/` and `tests/node/sharing/` show that.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
-from replidict.copy.calls import is_current
-from replidict.machine.key_map import Overlay
-from replidict.machine.outcomes import Item
+from replidict.fsm.key_map import Overlay
+from replidict.fsm.outcomes import Item
+from replidict.local_copy.calls import is_current
+from replidict.messages.peer_messages import SnapshotPiece
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.peer_messages import SnapshotPiece
 from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.peer import Peer
 from replidict.runtime import nonblocking

@@ -31,7 +31,7 @@ from replidict import (
 )
 from replidict.api import locks
 from replidict.api.leadership import next_pause
-from replidict.copy import waiting
+from replidict.local_copy import waiting
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, cluster, set_timeout, standing_still, wait_until
 from tests.support.internals import copy_of
@@ -537,7 +537,7 @@ def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.Monk
     with d.lock("x"):
         holders = copy_of(d).machine.coordination.locks.by_name["x"].holders
         ((request, ticket),) = holders.items()
-        monkeypatch.setattr("replidict.copy.locks.pause", lambda: holders.update({request: ticket}))
+        monkeypatch.setattr("replidict.local_copy.locks.pause", lambda: holders.update({request: ticket}))
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
             holders.clear()
             assert look()

@@ -10,10 +10,10 @@ from unittest import mock
 import pytest
 
 from replidict import TransactionConflict
-from replidict.machine.commands import TransactUnder
-from replidict.machine.key_range import KeyRange
-from replidict.machine.transactions import summaries, summary, transact_under
-from replidict.operations.read_set import ReadSet
+from replidict.calls.read_set import ReadSet
+from replidict.fsm.commands import TransactUnder
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.transactions import summaries, summary, transact_under
 from tests.support.clusters import emptied
 from tests.support.internals import copy_of
 

@@ -25,12 +25,12 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api import streams
-from replidict.copy.calls import Prepared
-from replidict.copy.key_ranges import pairs_in_order
-from replidict.copy.waiting import Waiter
-from replidict.copy.watch_history import Waiters
-from replidict.machine import commands as cmd
-from replidict.operations import answers
+from replidict.calls import answers
+from replidict.fsm import commands as cmd
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.key_ranges import pairs_in_order
+from replidict.local_copy.waiting import Waiter
+from replidict.local_copy.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
 from tests.support.clusters import Dict, cluster, wait_until
@@ -461,7 +461,7 @@ def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pyt
     with d.stream("s/").follow(after=0) as entries:
         with monkeypatch.context() as patch:
             patch.setattr(streams, "entries_of", Mock(side_effect=AssertionError))
-            patch.setattr("replidict.operations.entries.entries_of", Mock(side_effect=AssertionError))
+            patch.setattr("replidict.calls.entries.entries_of", Mock(side_effect=AssertionError))
             assert [next(entries).value for _ in range(3)] == [1, 2, 3]
         assert entries.next(timeout=0) is None
 

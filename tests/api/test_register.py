@@ -12,7 +12,7 @@ import pytest
 
 from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, OutcomeUnknown, ReplicatedDict
 from replidict.api.internals import core_of
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from tests.support.clusters import QUICK, free_addresses, open_member, standing_still, wait_until
 from tests.support.internals import copy_of
 

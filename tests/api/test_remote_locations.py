@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Archive, ReplicatedDict
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.runtime.paths import warn_of_remote_directory, warn_of_remote_file
 from tests.support.clusters import QUICK, free_addresses

@@ -24,11 +24,11 @@ from types import ModuleType
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.copy.statistics import Statistics
-from replidict.copy.watch_history import History
-from replidict.machine.clock import Deadlines
-from replidict.machine.digest import StateDigest
-from replidict.machine.key_index import KeyIndex
+from replidict.fsm.clock import Deadlines
+from replidict.fsm.digest import StateDigest
+from replidict.fsm.key_index import KeyIndex
+from replidict.local_copy.statistics import Statistics
+from replidict.local_copy.watch_history import History
 from replidict.node.deadline_history import DeadlineHistory
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.storage.log import CachedLog
@@ -122,7 +122,7 @@ def test_every_call_is_repeated():
 @pytest.mark.parametrize("kind", [*KINDS, "token"])
 def test_calls_that_succeed(tmp_path, kind, monkeypatch):
     """Neither the program nor its node keeps anything of the calls of threads and coroutines."""
-    monkeypatch.setattr("replidict.remote.remote_reads.RECENT_ROWS", 10)
+    monkeypatch.setattr("replidict.client.remote_reads.RECENT_ROWS", 10)
     with ExitStack() as stack:
         how = {"options": SMALL, "timeout": 60}
         security = {"secret": "s" * 32} if kind == "token" else credentials()

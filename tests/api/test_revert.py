@@ -13,10 +13,10 @@ import pytest
 from replidict import Archive, HistoryLost, Options, ReplicatedDict, Reverted, StorageError
 from replidict.api.archive import reverting
 from replidict.api.internals import core_of
-from replidict.archive import restoring, value_file
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.operations.revert import Reverting, asking
+from replidict.calls.revert import Reverting, asking
+from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.options import NO_NETWORK
+from replidict.storage.archive import restoring, value_file
 from tests.support.clusters import QUICK, alone, standing_still
 
 
@@ -145,7 +145,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
     plan = reverting(core_of(d), now())
     passed = []
     d.expire("same", 3601)
-    monkeypatch.setattr("replidict.operations.revert.SLACK_MS", 120_000)
+    monkeypatch.setattr("replidict.calls.revert.SLACK_MS", 120_000)
     past_now = plan._past_now
     monkeypatch.setattr(plan, "_past_now", lambda: past_now() + sum(passed))
 
@@ -154,7 +154,7 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
             passed.append(600_000)
             return asking(waiter, *arguments, **how)
 
-        monkeypatch.setattr("replidict.operations.revert.asking", slowly)
+        monkeypatch.setattr("replidict.calls.revert.asking", slowly)
         later = SimpleNamespace(now=lambda: waiter.copy.cluster_clock.now() + sum(passed))
         copy = SimpleNamespace(cluster_clock=later, keeps_wall_deadlines=waiter.copy.keeps_wall_deadlines)
         return plan.compare(SimpleNamespace(copy=copy), seconds)
@@ -191,7 +191,7 @@ def test_a_job_does_not_inherit_the_state_of_another(d, now):
 
 def test_a_cancelled_revert_stops(d, now, monkeypatch):
     """It finishes the command that is under way, and sends no other."""
-    monkeypatch.setattr("replidict.operations.revert.KEYS_AT_ONCE", 1)
+    monkeypatch.setattr("replidict.calls.revert.KEYS_AT_ONCE", 1)
     d.update(a=1, b=2, c=3)
     past = now()
     began = threading.Event()
@@ -254,7 +254,7 @@ def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
         sizes.append(sum(len(row.value) for row in answer.rows))
         return answer
 
-    monkeypatch.setattr("replidict.operations.revert.asking", measuring)
+    monkeypatch.setattr("replidict.calls.revert.asking", measuring)
     assert d.revert(past) == (2, 3, 1) and dict(d) == past and max(sizes) < 1_100_000
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import LeaseLost, LockLost, ReplicatedDict, ReplidictError, TransactionConflict
-from replidict.copy import key_ranges
+from replidict.local_copy import key_ranges
 from replidict.testing import simulate
 from tests.support.clusters import QUICK, emptied
 from tests.support.internals import copy_of

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import ClosedError, DictFull, EncodingError, NotCommitted, OutcomeUnknown, ReplicatedDict, ReplidictError
-from replidict.copy.dict_copy import DictCopy
-from replidict.schedules import loop
+from replidict.api.scheduling import loop
+from replidict.local_copy.dict_copy import DictCopy
 from replidict.testing import Cluster, fail_next, simulate
 from tests.support.clusters import QUICK, cluster, wait_until
 from tests.support.schedules import MINUTE, START, jobs_in, minute_of

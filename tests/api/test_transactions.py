@@ -31,11 +31,11 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api.transact import LOSSES
-from replidict.machine.access.rights import lock_of
-from replidict.machine.key_map import items_of
-from replidict.machine.outcomes import in_columns
-from replidict.machine.state_machine import StateMachine
-from replidict.operations.read_set import ReadSet
+from replidict.calls.read_set import ReadSet
+from replidict.fsm.access.rights import lock_of
+from replidict.fsm.key_map import items_of
+from replidict.fsm.outcomes import in_columns
+from replidict.fsm.state_machine import StateMachine
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until
@@ -574,7 +574,7 @@ def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
 
 def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions of one process wait together for a lock of another one, however long that takes."""
-    monkeypatch.setattr("replidict.operations.turns.LOCK_TTL", 0.3)
+    monkeypatch.setattr("replidict.calls.turns.LOCK_TTL", 0.3)
     d["a"] = 0
 
     def hold() -> None:

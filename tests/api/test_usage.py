@@ -6,8 +6,8 @@ import itertools
 import pytest
 
 from replidict import ReplicatedDict
-from replidict.copy import usage
-from replidict.machine import key_map
+from replidict.fsm import key_map
+from replidict.local_copy import usage
 from replidict.testing import simulate
 from tests.support.clusters import cluster, credentials
 from tests.support.two_programs import node_and_token

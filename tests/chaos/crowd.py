@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from replidict import ReplicatedDict
-from replidict.remote import network_link, node_judge
+from replidict.client import network_link, node_judge
 from replidict.runtime import gil_monitor, logging_thread, pauses, watchdog
 from tests.chaos.account import Account
 from tests.chaos.connected import Program

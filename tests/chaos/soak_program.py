@@ -10,10 +10,10 @@ import sys
 from itertools import count
 
 from replidict import Options, ReplicatedDict
-from replidict.archive import upload
-from replidict.copy import statistics
-from replidict.machine import digest
+from replidict.fsm import digest
+from replidict.local_copy import statistics
 from replidict.node import backups, deadline_history
+from replidict.storage.archive import upload
 from tests.support.every_call import USES, administration, blocking
 
 

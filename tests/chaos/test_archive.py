@@ -95,8 +95,8 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
 
 S3_CLIENT = """
 import os, pathlib, sys, tracemalloc, pytest
-from replidict.archive import urls
-from replidict.archive.parts import restore_command
+from replidict.storage.archive import urls
+from replidict.storage.archive.parts import restore_command
 
 place, folder = urls.place_at(sys.argv[1]), pathlib.Path(sys.argv[2])
 keys = pathlib.Path(os.environ["AWS_SHARED_CREDENTIALS_FILE"])

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import ast
-import importlib
+import importlib.util
 import inspect
 import pickle
 import re
@@ -20,6 +20,7 @@ from typing import Any
 
 import click
 
+COMMAND = "replidict.cli" if importlib.util.find_spec("replidict.cli") else "replidict.command"
 MODULES = ("replidict", "replidict.errors", "replidict.aio", "replidict.http", "replidict.testing", "replidict.contrib")
 ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery", "patroni")
 """The modules of `replidict.contrib`."""
@@ -54,7 +55,7 @@ def listed() -> Iterator[str]:
         for public in getattr(module, "__all__", None) or _own_names(module):
             if not inspect.ismodule(found := getattr(module, public)):
                 yield from _of(f"{name}.{public}", found)
-    main = importlib.import_module("replidict.command.main")
+    main = importlib.import_module(f"{COMMAND}.main")
     yield from _of_command("$ replidict", main.main if isinstance(main.main, click.Command) else main.cli)
     yield from _of_http()
     yield from _of_constants()
@@ -167,7 +168,7 @@ def _of_constants() -> Iterator[str]:
     yield from (f"fixture {name}" for name in names_in("_replidict_pytest") if name.startswith("replidict_"))
     for name, (status, _) in names_in("replidict.http.problems").get("PROBLEMS", {}).items():
         yield f"problem {name} {status}"
-    for kind, status in names_in("replidict.command.output").get("_STATUS", ()):
+    for kind, status in names_in(f"{COMMAND}.output").get("_STATUS", ()):
         yield f"exit {kind.__name__} {status}"
 
 

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from replidict import Archive, DecodingError, DictFull, ReplicatedDict
+from replidict.messages import copy_messages as msg
 from replidict.node import feature_level
-from replidict.protocol import copy_messages as msg
+from replidict.node.lifecycle import node_runner
 from replidict.runtime.operating_system import boot_id
 from replidict.runtime.threads import clock
-from replidict.server import node_runner
 from replidict.storage import database, disk_space, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors

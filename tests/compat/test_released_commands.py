@@ -13,7 +13,7 @@ from typing import get_args
 import msgspec
 import pytest
 
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.version import EARLIER_LEVELS, LEVEL
 
 RELEASED = {

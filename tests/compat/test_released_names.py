@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 import replidict
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.version import EARLIER_LEVELS
 from tests.compat.old_release import COMMITS
 from tests.compat.released_names import listed

@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from replidict.machine import commands as cmd
-from replidict.machine.access.arguments import check_arguments
-from replidict.machine.equality import Malformed
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.arguments import check_arguments
+from replidict.fsm.values.equality import Malformed
 from replidict.version import EARLIER_LEVELS
 from tests.compat.old_release import PEERS, ROOT, sources
 from tests.support.state_machine import NONCE, batch
@@ -16,9 +16,9 @@ from tests.support.token_holder import Generator
 
 REPLAY = """
 import sys, msgspec
-from replidict.machine.access import guard
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm.access import guard
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.fsm.state_machine import StateMachine
 print(guard.__file__)
 guard.LEASES_MAX = guard.REQUESTS_MAX = guard.SERIES_MAX = 2  # so that random batches reach the limits
 for log in msgspec.msgpack.decode(sys.stdin.buffer.read()):

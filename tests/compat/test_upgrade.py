@@ -23,7 +23,7 @@ from pathlib import Path
 import pytest
 
 from replidict import NotCommitted, Options, ReadTimeout, ReplicatedDict
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import survivors

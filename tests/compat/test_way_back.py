@@ -8,13 +8,13 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Options, ReplicatedDict
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import parse_url
 from replidict.node import feature_level
+from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
-from replidict.server import node_runner
 from replidict.storage.directory import level_of
 from replidict.version import LEVEL, OLDEST
 from tests.compat.old_release import LOWER, sources

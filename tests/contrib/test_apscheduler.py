@@ -36,7 +36,7 @@ from replidict import (
     ReplicatedDict,
 )
 from replidict.contrib.apscheduler import ReplidictJobStore
-from replidict.machine.codec import DEFAULT_CODEC
+from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.testing import Cluster, fail_next
 from tests.contrib.foreign_suites import results_of
 from tests.support.clusters import wait_until

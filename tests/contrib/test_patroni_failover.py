@@ -22,7 +22,7 @@ def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_its
         )
         assert first.query("CREATE TABLE orders AS SELECT generate_series(1, 1000) AS number") == []
         commands = [" ".join(process.cmdline()) for process in first.processes()]
-        for part in ("replidict-patroni", "bin/postgres", "replidict/server"):
+        for part in ("replidict-patroni", "bin/postgres", "replidict/node/sharing"):
             assert any(part in command for command in commands), f"{part} must be among the killed processes"
 
         first.kill()

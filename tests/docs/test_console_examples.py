@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.http.app import ROUTES
 from replidict.http.connection import HEAD_SECONDS, TAKING_SECONDS
 from replidict.http.limits import SECONDS

@@ -18,8 +18,8 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
-from replidict.copy.runner import REVOKE_TIMEOUT
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
+from replidict.local_copy.runner import REVOKE_TIMEOUT
 from replidict.node.archiving import FINISH_WITHIN
 from tests.compat import old_release
 from tests.support.clusters import wait_until

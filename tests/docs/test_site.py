@@ -12,7 +12,7 @@ import pytest
 import replidict.http
 import replidict.testing
 from docs._hooks.generated_sections import on_page_markdown
-from replidict.command.main import main
+from replidict.cli.main import main
 from tests.support.serving import ROOT
 
 DOCS = ROOT / "docs"

@@ -12,12 +12,12 @@ from contextlib import ExitStack, closing
 import pytest
 
 from replidict import ReplicatedDict, SecurityError
-from replidict.copy.calls import Prepared
-from replidict.copy.waiting import acting_for
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
 from replidict.http import access, app, asgi, limits, streams
 from replidict.http.server import token_of
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import acting_for
 from tests.support.clusters import QUICK, alone, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import Client, assert_problem, client_of, request, serving

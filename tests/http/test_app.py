@@ -17,10 +17,10 @@ from starlette.testclient import TestClient
 
 import replidict
 from replidict import Options, ReplicatedDict
+from replidict.fsm.values.codec import encode, encode_key
 from replidict.http import app as app_module
 from replidict.http.app import METHODS, ROUTES, asgi
 from replidict.http.problems import PROBLEMS, problem_of
-from replidict.machine.codec import encode, encode_key
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import BASE, assert_problem, client_of, path_of
 from tests.support.http import client as client

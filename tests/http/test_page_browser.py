@@ -17,7 +17,7 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 
 from replidict import Options, ReplicatedDict
-from replidict.remote import link
+from replidict.client import link
 from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
 from tests.support.clusters import Dict, cluster, credentials, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving

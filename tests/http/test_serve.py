@@ -20,7 +20,7 @@ import trustme
 from click.testing import CliRunner
 
 from replidict import Options
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.http import server
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import wait_until

@@ -29,7 +29,7 @@ def hang(*arguments, **named):
 def serving(tmp_path, preparation, until):
     """Yield the process once it has logged `until`, with both ends of the pipe that it logs to."""
     node, http = ports(2)
-    program = f"{preparation}\nfrom replidict.command.main import main\nmain()"
+    program = f"{preparation}\nfrom replidict.cli.main import main\nmain()"
     arguments = f"serve --addr localhost:{node} --http :{http} --bootstrap --data".split()
     reading, writing = os.pipe()
     command = [sys.executable, "-c", program, *arguments, tmp_path / "d"]

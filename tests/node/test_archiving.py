@@ -16,11 +16,12 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from replidict import Archive, HistoryLost, LeaseLost, Options, ReplicatedDict, StorageError
-from replidict.archive import upload
 from replidict.contrib.prometheus import Collector
 from replidict.node import archiving
+from replidict.node.cluster import founding_guard
+from replidict.node.lifecycle import node_runner
 from replidict.runtime.threads import clock
-from replidict.server import founding_guard, node_runner
+from replidict.storage.archive import upload
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import cluster, credentials, free_addresses, leader_of, node_of, open_member, wait_until
 from tests.support.command import out

@@ -16,12 +16,12 @@ import pytest
 import replidict
 from replidict import NotCommitted, Options, ReplicatedDict
 from replidict.api.internals import let_attach
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
+from replidict.local_copy.proposals import Write
+from replidict.messages.copy_messages import VERSION, Attach
+from replidict.messages.peer_messages import encode
 from replidict.node import feature_level
-from replidict.protocol.copy_messages import VERSION, Attach
-from replidict.protocol.peer_messages import encode
 from replidict.security import Mode, security_for
 from replidict.transport import unix
 from replidict.transport.framing import frame

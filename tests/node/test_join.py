@@ -22,10 +22,10 @@ from replidict import (
     SecurityError,
     StorageError,
 )
-from replidict.protocol.client_messages import JoinedAnswer, JoinRequest
-from replidict.protocol.peer_messages import Change, Verdict
+from replidict.messages.client_messages import JoinedAnswer, JoinRequest
+from replidict.messages.peer_messages import Change, Verdict
+from replidict.node.cluster.joining import Joiner
 from replidict.runtime.threads import Call
-from replidict.server.joining import Joiner
 from replidict.storage.directory import Directory
 from replidict.version import THIS
 from tests.support.clusters import (

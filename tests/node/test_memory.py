@@ -50,7 +50,7 @@ def test_no_memory_left(tmp_path: Path, room: int) -> None:
 
 ENCODE = """
 import resource
-from replidict.machine.codec import encode
+from replidict.fsm.values.codec import encode
 data = b"x" * 50_000_000
 used = int(open("/proc/self/statm").read().split()[0]) * 4096
 resource.setrlimit(resource.RLIMIT_AS, (used + 20_000_000, -1))

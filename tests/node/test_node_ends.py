@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from replidict import ClosedError, NotCommitted, ReplicatedDict, StorageError
-from replidict.copy.proposals import Proposals
+from replidict.local_copy.proposals import Proposals
 from replidict.runtime.threads import Call
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
@@ -24,7 +24,7 @@ def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseE
     d = ReplicatedDict[str, Any](tmp_path)
     d["k"] = 1
     assert d.submit("other", 1).result(10) == 2
-    failing = patch("replidict.machine.state_machine.equal", side_effect=error)
+    failing = patch("replidict.fsm.state_machine.equal", side_effect=error)
     with failing, pytest.raises(StorageError, match=error.__name__):
         d.compare_and_set("k", 1.0, 2)
     wait_until(lambda: d.status().role == "stopped", "it says so")

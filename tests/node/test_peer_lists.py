@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from replidict import NotCommitted, OutcomeUnknown, ReadTimeout, ReplicatedDict, StorageError
+from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import TAKEN
-from replidict.server import peer_lists
 from tests.support.clusters import Dict, free_addresses, leader_of, node_of, wait_until
 from tests.support.platforms import needs_linux
 from tests.support.wire import SECRET
@@ -150,7 +150,7 @@ def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: b
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing ends the question that is under way."""
     monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)
-    monkeypatch.setattr("replidict.client.SILENCE", 3600.0)
+    monkeypatch.setattr("replidict.client.rpc.SILENCE", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         with start(free_addresses(1)[0], peers=[address]) as d:

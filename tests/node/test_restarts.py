@@ -9,8 +9,8 @@ import sys
 import pytest
 
 from replidict import ReplicatedDict
+from replidict.node.lifecycle import node_runner
 from replidict.runtime import operating_system
-from replidict.server import node_runner
 from replidict.storage import last_run
 from tests.support.clusters import node_of
 from tests.support.concurrency import run

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from replidict import DictFull, NotCommitted, Options
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.node.lifecycle import node_runner
 from replidict.node.size_limit import fitted
 from replidict.options import NO_NETWORK, MiB
-from replidict.server import node_runner
 from replidict.testing.cluster import QUICK, free_addresses
 from tests.support.clusters import Dict, alone, node_of, open_member, wait_until
 

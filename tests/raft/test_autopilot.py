@@ -6,9 +6,9 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from replidict.autopilot_state import AutopilotState, MemberChange
+from replidict.fsm.autopilot_state import AutopilotState, MemberChange
+from replidict.messages import peer_messages
 from replidict.options import Options
-from replidict.protocol import peer_messages
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.autopilot import CHANGES_MAX, FORGOTTEN_MAX, decide, take_back
 from replidict.raft.discovery.votes import RECONNECT, Observation, Place

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import ReplicatedDict, StorageError
-from replidict.command.main import main
-from replidict.machine.codec import encode, encode_key
-from replidict.machine.outcomes import Outcome
+from replidict.cli.main import main
+from replidict.fsm.outcomes import Outcome
+from replidict.fsm.values.codec import encode, encode_key
 from replidict.raft import digest_comparison
 from replidict.raft.digest_comparison import DELAY, INTERVAL, DigestComparison
 from replidict.storage import schema

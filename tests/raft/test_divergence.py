@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from replidict import StorageError
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.raft.divergence import check_snapshot
 from replidict.storage import snapshot
 from replidict.storage.directory import DIVERGED

@@ -13,11 +13,11 @@ import pysyncobj
 import pytest
 
 import replidict.raft.engine
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
 from replidict.errors import RemovedError
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
+from replidict.messages.peer_messages import AddMember, ConfirmLeader, MembersAre, Message
 from replidict.options import Options
-from replidict.protocol.peer_messages import AddMember, ConfirmLeader, MembersAre, Message
 from tests.simulator.member_scenarios import made
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, put, until

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
+from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
 from replidict.raft.discovery.founding import DEFERRED_ROUNDS, SILENT_ROUNDS, Ask, Newcomer
 from replidict.storage.schema import Identity
 

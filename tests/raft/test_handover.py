@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replidict.protocol.peer_messages import Fitness
+from replidict.messages.peer_messages import Fitness
 from replidict.raft.handover import CHECK_EVERY, GIL_WAITS, Choice, HandoverJudge, Reason, RecentCommits, choose
 from tests.raft.handover_situations import DISK, GIL, LINKS, PRIORITY, REACH, SITUATIONS, TIE_BREAKER, Conditions
 

@@ -19,12 +19,12 @@ from unittest.mock import Mock
 import pytest
 
 from replidict.errors import ReplidictError, StorageError
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.commands import NO_OP
+from replidict.fsm.commands import NO_OP
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.node.assembly import NodeParts
 from replidict.node.environment import Environment, MemberSettings
 from replidict.options import Options
-from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
 from replidict.runtime.threads import Workers
 from replidict.storage import disk_space, log, snapshot

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replidict.protocol.peer_messages import RequestVote, VoteReply
+from replidict.messages.peer_messages import RequestVote, VoteReply
 from replidict.raft.state import Role
 from tests.support.raft_parts import OPTIONS, TIMEOUT, Parts, a_node
 

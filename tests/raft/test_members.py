@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import (
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import (
     AddMember,
     Change,
     ChangeReply,

@@ -5,8 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from replidict.options import CLOCK_DRIFT
-from replidict.protocol.peer_messages import (
+from replidict.messages.peer_messages import (
     AppendEntries,
     AppendReply,
     ConfirmLeader,
@@ -15,6 +14,7 @@ from replidict.protocol.peer_messages import (
     ReadIndexRequest,
     TimeoutNow,
 )
+from replidict.options import CLOCK_DRIFT
 from replidict.raft.read_index import ASK_ALL_AFTER
 from tests.support.raft_parts import TIMEOUT, Parts, a_node
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from replidict.errors import ReplidictError
-from replidict.protocol.client_messages import SupersedeRequest
-from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
+from replidict.messages.client_messages import SupersedeRequest
+from replidict.messages.peer_messages import RequestVote, TimeoutNow, VoteReply
 from replidict.raft.elections import Superseded
 from replidict.raft.state import Role
 from tests.support.raft_parts import FIGURE_7, TIMEOUT, Parts, a_node, address

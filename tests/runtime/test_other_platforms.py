@@ -16,7 +16,7 @@ ON_MACOS = [
     "tests/node/test_restarts.py::test_downtime_counts",
     "tests/node/test_restarts.py::test_the_leases_of_the_previous_process_end_at_once",
     "tests/node/test_cluster.py::test_restart_of_all",
-    "tests/server/test_node_process.py::test_nothing_of_the_program_is_inherited",
+    "tests/node/sharing/test_node_process.py::test_nothing_of_the_program_is_inherited",
     "tests/storage/test_failing_disk.py::test_a_node_keeps_its_locks_if_its_files_are_read",
     "tests/storage/test_wal.py::test_on_macos_the_node_syncs_each_commit_itself",
 ]
@@ -25,7 +25,7 @@ ON_32_BITS = """
 import sys
 from click.testing import CliRunner
 from replidict import ReplicatedDict
-from replidict.command.main import main
+from replidict.cli.main import main
 
 def command(*words):
     done = CliRunner().invoke(main, words, catch_exceptions=False)

@@ -7,8 +7,8 @@ import click
 import pytest
 
 from replidict import TLS, ReplicatedDict
-from replidict.command.main import main
-from replidict.command.options import PATH
+from replidict.cli.main import main
+from replidict.cli.options import PATH
 from replidict.contrib.opened import completed
 from replidict.runtime.paths import expand_home
 from tests.support.clusters import QUICK, free_addresses

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from replidict import ReplicatedDict
-from replidict.archive.urls import place_at
 from replidict.contrib.settings import parse_url
 from replidict.runtime.operating_system import open_secret
+from replidict.storage.archive.urls import place_at
 from replidict.testing.cluster import free_addresses
 from replidict.transport import loopback
 from tests.support.share import opened

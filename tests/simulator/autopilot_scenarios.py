@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from replidict.messages.peer_messages import AddMember, RemoveMember, TransferTo, Verdict
 from replidict.node.admin import RETRY_PAUSE
 from replidict.options import HAND_OVER_WITHIN
-from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo, Verdict
 from replidict.raft.configurations import MemberSet
 from replidict.runtime.threads import Call
 from replidict.storage.directory import InitialState

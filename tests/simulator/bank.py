@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from replidict.api.transaction import Transaction, TransactionState
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, decode
-from replidict.machine.state_machine import StateMachine
-from replidict.operations.keyspace import Keyspace
-from replidict.operations.value_codec import ValueCodec
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.value_codec import ValueCodec
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode
+from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

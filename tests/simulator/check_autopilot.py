@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from replidict.autopilot_state import MemberChange
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.autopilot_state import MemberChange
+from replidict.messages.peer_messages import Entry
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.votes import STABLE_MAX
 from replidict.testing.simulator.loop import Violation

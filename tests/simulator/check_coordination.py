@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from replidict.copy.locks import LockRequest, RequestState
 from replidict.errors import LockLost
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode
-from replidict.machine.outcomes import BatchApplied, Outcome
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import BatchApplied, Outcome
+from replidict.fsm.values.codec import decode
+from replidict.local_copy.locks import LockRequest, RequestState
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:

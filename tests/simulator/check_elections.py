@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from replidict.protocol.peer_messages import Message
+from replidict.messages.peer_messages import Message
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import disk_of

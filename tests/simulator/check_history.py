@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from replidict.archive.files import Files, listing
-from replidict.archive.node_files import HISTORY, snapshots_of
-from replidict.archive.places import Folder
-from replidict.archive.replay import Replay
-from replidict.archive.sources import Contents
 from replidict.errors import StorageError
-from replidict.machine.codec import DEFAULT_CODEC
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.storage.archive.files import Files, listing
+from replidict.storage.archive.node_files import HISTORY, snapshots_of
+from replidict.storage.archive.places import Folder
+from replidict.storage.archive.replay import Replay
+from replidict.storage.archive.sources import Contents
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.loop import Violation
 from replidict.version import OLDEST

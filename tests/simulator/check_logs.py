@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING
 
-from replidict.protocol.peer_messages import AppendReply, SnapshotReply
+from replidict.messages.peer_messages import AppendReply, SnapshotReply
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.disk import Row, Write, disk_of

@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import AddMember, Change, Entry, RemoveMember
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import AddMember, Change, Entry, RemoveMember
 from replidict.raft.configurations import MemberSet
 from replidict.storage.log import CachedLog
 from replidict.testing.simulator.loop import Violation

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from replidict.copy.dict_copy import PATIENCE
-from replidict.machine import commands as cmd
-from replidict.machine.outcomes import BatchApplied, Outcome
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import BatchApplied, Outcome
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.dict_copy import PATIENCE
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ from collections.abc import Hashable, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from replidict.copy.watch_history import Interest
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode, encode
-from replidict.machine.equality import canonical_key
-from replidict.machine.outcomes import BatchApplied, KeyChange, Outcome
-from replidict.machine.transactions import incremented
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import BatchApplied, KeyChange, Outcome
+from replidict.fsm.transactions import incremented
+from replidict.fsm.values.codec import decode, encode
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.watch_history import Interest
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:

@@ -19,13 +19,13 @@ from typing import Any
 
 import msgspec
 
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
 from replidict.errors import ReplidictError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode, encode, encode_key
-from replidict.machine.equality import canonical_key_of, key_at
-from replidict.machine.outcomes import Item, Refusal
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Item, Refusal
+from replidict.fsm.values.codec import decode, encode, encode_key
+from replidict.fsm.values.equality import canonical_key_of, key_at
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_states import marker_of

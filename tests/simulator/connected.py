@@ -21,16 +21,16 @@ from itertools import count
 from math import inf
 from typing import Any
 
-from replidict.copy.locks import HELD, LockSpec
-from replidict.copy.watch_history import History
+from replidict.client.network_link import NetworkLink
+from replidict.client.partial_copy import PartialCopy
+from replidict.client.remote_copy import RemoteCopy
 from replidict.errors import AccessDenied, ReplidictError, StorageError
-from replidict.machine.codec import DEFAULT_CODEC
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.local_copy.locks import HELD, LockSpec
+from replidict.local_copy.watch_history import History
 from replidict.node.admin import ClusterAdmin
+from replidict.node.serving.connected_processes import ConnectedProcesses
 from replidict.options import FRAME_MAX, Options
-from replidict.remote.network_link import NetworkLink
-from replidict.remote.partial_copy import PartialCopy
-from replidict.remote.remote_copy import RemoteCopy
-from replidict.server.connected_processes import ConnectedProcesses
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine, World
 from replidict.transport.framing import WireError

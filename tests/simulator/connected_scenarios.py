@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from replidict.copy.locks import HELD
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.locks import HELD
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait

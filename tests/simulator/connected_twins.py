@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from replidict.copy.locks import HELD, LockSpec
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.locks import HELD, LockSpec
+from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, hold_lock, wait

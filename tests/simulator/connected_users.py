@@ -25,17 +25,17 @@ from operator import attrgetter
 
 from typing_extensions import override
 
-from replidict.copy.leases import milliseconds
-from replidict.copy.locks import HELD, OVER, WAITING, standing_in
-from replidict.copy.proposals import Write
-from replidict.copy.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
-from replidict.copy.reads import QueryRead, Read
-from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
-from replidict.machine.equality import canonical_key, canonical_key_of
-from replidict.machine.outcomes import Item
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.codec import encode_key
+from replidict.fsm.values.equality import canonical_key, canonical_key_of
+from replidict.local_copy.leases import milliseconds
+from replidict.local_copy.locks import HELD, OVER, WAITING, standing_in
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import QueryRead, Read
+from replidict.local_copy.watch_history import Interest
+from replidict.messages.queries import NOTHING_BUT_ORDER, Find, Pairs, pack_text
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of

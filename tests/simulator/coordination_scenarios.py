@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from replidict.copy.leases import milliseconds
-from replidict.copy.locks import LockRequest, LockSpec, RequestState
-from replidict.copy.proposals import Write
 from replidict.errors import LockLost
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
-from replidict.protocol.peer_messages import Propose
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.leases import milliseconds
+from replidict.local_copy.locks import LockRequest, LockSpec, RequestState
+from replidict.local_copy.proposals import Write
+from replidict.messages.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of

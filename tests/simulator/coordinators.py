@@ -14,13 +14,13 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.leases import HeldLease, milliseconds
-from replidict.copy.locks import LockRequest, LockSpec, RequestState
-from replidict.copy.proposals import Write
 from replidict.errors import LockLost, ReplidictError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.leases import HeldLease, milliseconds
+from replidict.local_copy.locks import LockRequest, LockSpec, RequestState
+from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_coordination import CoordinationChecks

@@ -7,10 +7,10 @@ from functools import partial
 from math import inf
 from unittest import mock
 
-from replidict.protocol.client_messages import RepairQuestion, RepairVerdict
-from replidict.repair import steps
-from replidict.repair.files import DAMAGED, MEMBER
-from replidict.repair.steps import Repair, RepairRefusedError
+from replidict.messages.client_messages import RepairQuestion, RepairVerdict
+from replidict.node.repair import steps
+from replidict.node.repair.files import DAMAGED, MEMBER
+from replidict.node.repair.steps import Repair, RepairRefusedError
 from replidict.storage.directory import FILE_NAME, JOINING, InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Crash, Machine, SimulatedNode
@@ -41,7 +41,7 @@ def compact(machine: Machine) -> None:
 
 
 class DamagedMachine:
-    """Damages a machine's disk, and then does what `server.repairing` and a supervisor do."""
+    """Damages a machine's disk, and then does what `node.cluster.repairing` and a supervisor do."""
 
     def __init__(self, machine: Machine, crash_at: float = inf) -> None:
         """The repair crashes before its change number `crash_at` to a file."""

@@ -26,10 +26,10 @@ from typing import Any
 
 from typing_extensions import override
 
-from replidict.copy.proposals import Write
+from replidict.local_copy.proposals import Write
+from replidict.messages.discovery_messages import Founding, NodeReport, Promises
+from replidict.messages.peer_messages import AddMember
 from replidict.options import Options
-from replidict.protocol.discovery_messages import Founding, NodeReport, Promises
-from replidict.protocol.peer_messages import AddMember
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.founding import Ask
 from replidict.storage.directory import InitialState, without_cluster

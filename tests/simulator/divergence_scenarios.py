@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from replidict.machine.codec import encode
-from replidict.machine.outcomes import Outcome
+from replidict.fsm.outcomes import Outcome
+from replidict.fsm.values.codec import encode
 from replidict.storage import schema
 from replidict.storage.directory import DIVERGED
 from replidict.testing.simulator.loop import Violation

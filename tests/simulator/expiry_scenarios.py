@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from replidict.copy.leases import HeldLease, milliseconds
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
-from replidict.machine.coordination import PIECE
+from replidict.fsm import commands as cmd
+from replidict.fsm.coordination import PIECE
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.leases import HeldLease, milliseconds
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
 from replidict.storage import last_run
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

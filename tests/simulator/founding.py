@@ -26,7 +26,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from replidict.protocol.discovery_messages import Founding, NodeReport, Promises
+from replidict.messages.discovery_messages import Founding, NodeReport, Promises
 from replidict.raft.discovery.founding import Ask, Join, Newcomer, Round
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity
@@ -43,7 +43,7 @@ Admitted = Callable[[InitialState | str], None]
 
 
 class Host(ABC):
-    """A machine with `discover=`. It runs the rounds that `server.discovery` runs in a real node."""
+    """A machine with `discover=`. It runs the rounds that `node.cluster.discovery` runs in a real node."""
 
     newcomer: Newcomer | None
     node_id: str

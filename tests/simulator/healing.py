@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import random
 
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

@@ -34,8 +34,8 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from replidict.machine.outcomes import Outcome
-from replidict.protocol.peer_messages import (
+from replidict.fsm.outcomes import Outcome
+from replidict.messages.peer_messages import (
     AppendEntries,
     AppendReply,
     Entry,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
+from replidict.messages import copy_messages as msg
+from replidict.messages.peer_messages import AddMember, AppendEntries, LinksAre, Message, RemoveMember
 from replidict.node.feature_level import PROGRAMS_WAIT
-from replidict.protocol import copy_messages as msg
-from replidict.protocol.peer_messages import AddMember, AppendEntries, LinksAre, Message, RemoveMember
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

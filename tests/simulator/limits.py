@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
-from replidict.copy import proposals
-from replidict.machine import coordination, outcomes
+from replidict.fsm import coordination, outcomes
+from replidict.local_copy import proposals
 from replidict.node import backups, local_history
+from replidict.node.serving import chunks, copy_feed
 from replidict.raft import engine, install_snapshot, replication
-from replidict.server.feeds import chunks, copy_feed
 from replidict.storage import log, scrubber
 from replidict.storage.state import journal, large_values, state_table
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from replidict.copy.reads import Read
-from replidict.protocol.peer_messages import (
+from replidict.local_copy.reads import Read
+from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
     ConfirmLeader,

@@ -21,9 +21,9 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from replidict.copy.proposals import Write
+from replidict.local_copy.proposals import Write
+from replidict.messages.peer_messages import AddMember
 from replidict.options import Options
-from replidict.protocol.peer_messages import AddMember
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine

@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable, Generator
 from functools import partial
 
-from replidict.protocol.peer_messages import AddMember, Change, RemoveMember, Verdict
+from replidict.messages.peer_messages import AddMember, Change, RemoveMember, Verdict
 from replidict.raft.configurations import MemberSet
 from replidict.storage import schema
 from replidict.storage.directory import InitialState

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from unittest import mock
 
-from replidict.copy.locks import HELD
-from replidict.copy.proposals import Write
-from replidict.copy.watch_history import Interest
 from replidict.errors import OutcomeUnknown
-from replidict.machine import commands as cmd
-from replidict.machine import outcomes
-from replidict.server.feeds.copy_feed import CopyFeed
+from replidict.fsm import commands as cmd
+from replidict.fsm import outcomes
+from replidict.local_copy.locks import HELD
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.watch_history import Interest
+from replidict.node.serving.copy_feed import CopyFeed
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import connected, hold_lock, wait

@@ -1,12 +1,12 @@
-"""Stories about mistakes in `peers=`. Each needs one condition of `node.founder_check` or `server.peer_lists`."""
+"""Stories about mistakes in `peers=`. Each needs one condition of `node.founder_check` or `node.cluster.peer_lists`."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from replidict.autopilot_state import AutopilotState
+from replidict.fsm.autopilot_state import AutopilotState
+from replidict.messages.peer_messages import AppendEntries, RequestVote
 from replidict.node.founder_check import FIRST_WAIT
-from replidict.protocol.peer_messages import AppendEntries, RequestVote
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Members
 from replidict.testing.simulator.loop import Violation

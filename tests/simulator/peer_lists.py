@@ -27,12 +27,12 @@ from pysyncobj.node import Node
 from typing_extensions import override
 
 from replidict.errors import ReplidictError
+from replidict.messages.peer_messages import Message, RequestVote, VoteReply
+from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import TAKEN
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import Message, RequestVote, VoteReply
 from replidict.runtime.threads import Call
-from replidict.server import peer_lists
 from replidict.status import Status
 from replidict.storage.directory import InitialState, founded_by
 from replidict.storage.store import Store
@@ -164,7 +164,7 @@ class Site(World):
             self.network.ends[own] = self.machines[own]
 
     def open(self, names: str, peers: str = "") -> None:
-        """Start or restart these machines with this `peers=`, as `server.node_runner` does."""
+        """Start or restart these machines with this `peers=`, as `node.lifecycle.node_runner` does."""
         for name in names:
             founders = addresses(name + peers)
             if address(name) not in self.machines:

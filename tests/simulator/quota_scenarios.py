@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from random import Random
 
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
-from replidict.machine.size import eviction
+from replidict.fsm import commands as cmd
+from replidict.fsm.size import eviction
+from replidict.local_copy.proposals import Write
 from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
 from replidict.version import THIS, Release

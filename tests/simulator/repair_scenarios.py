@@ -7,9 +7,9 @@ from math import inf
 
 from msgspec.structs import replace
 
-from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.repair.files import MEMBER, MemberFacts, read_record, write_record
-from replidict.repair.steps import Repair
+from replidict.messages.peer_messages import AddMember, RemoveMember
+from replidict.node.repair.files import MEMBER, MemberFacts, read_record, write_record
+from replidict.node.repair.steps import Repair
 from replidict.storage.directory import DIVERGED, FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.testing.simulator.machine import Disk, Machine, Observer

@@ -132,7 +132,7 @@ def simulate(
     with (
         limits.in_force(constants),
         mutants.without(without),
-        mock.patch("replidict.remote.remote_copy.holder_at", "a process of {}".format),  # not the real pid and host
+        mock.patch("replidict.client.remote_copy.holder_at", "a process of {}".format),  # not the real pid and host
         new_cluster(seed, nodes, options, keep_trace=keep_trace) as cluster,
         (upgrades := Upgrades(cluster, random.Random(f"seed {seed} releases"), may_mix=not connected)).in_force(),
     ):

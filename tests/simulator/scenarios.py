@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from replidict.copy import proposals
-from replidict.copy.proposals import Write
-from replidict.copy.reads import Read
-from replidict.machine import commands as cmd
-from replidict.machine.codec import decode, encode, encode_key
-from replidict.protocol.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotPiece, VoteReply
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import decode, encode, encode_key
+from replidict.local_copy import proposals
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import Read
+from replidict.messages.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotPiece, VoteReply
 from replidict.raft import engine, replication
 from replidict.raft.state import Role
 from replidict.storage import snapshot

@@ -6,13 +6,13 @@ from __future__ import annotations
 from functools import partial
 from itertools import permutations
 
-from replidict.copy.locks import HELD
-from replidict.copy.proposals import Write
-from replidict.copy.queries import Pairs
-from replidict.copy.reads import QueryRead
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
-from replidict.protocol.peer_messages import TryLinks
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.locks import HELD
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import QueryRead
+from replidict.messages.peer_messages import TryLinks
+from replidict.messages.queries import Pairs
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import both_ways, connected, hold_lock, wait

@@ -8,18 +8,18 @@ from itertools import count
 
 import pytest
 
-from replidict.copy.calls import is_recent
-from replidict.copy.proposals import Write
-from replidict.copy.watch_history import Interest
+from replidict.client.network_link import SEARCH_FOR
 from replidict.errors import StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.calls import is_recent
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.watch_history import Interest
+from replidict.messages import copy_messages as msg
+from replidict.messages.peer_messages import TransferTo
+from replidict.node.serving import connected_processes
 from replidict.options import Options
-from replidict.protocol import copy_messages as msg
-from replidict.protocol.peer_messages import TransferTo
-from replidict.remote.network_link import SEARCH_FOR
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.server import connected_processes
 from tests.simulator.__main__ import show
 from tests.simulator.clients import History, Told, Workload
 from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait

@@ -6,8 +6,8 @@ from statistics import median
 
 import pytest
 
+from replidict.messages.peer_messages import TransferTo
 from replidict.options import Options
-from replidict.protocol.peer_messages import TransferTo
 from replidict.raft.handover import REST
 from tests.simulator.member_scenarios import change
 from tests.simulator.run_under_faults import new_cluster

@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.runtime import long_work
 from tests.simulator.run_under_faults import new_cluster

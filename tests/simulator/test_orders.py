@@ -12,7 +12,7 @@ from queue import Empty
 import pytest
 
 from replidict import Options, ReplidictError
-from replidict.machine.queues import WORKER_DIED
+from replidict.fsm.queues import WORKER_DIED
 from replidict.testing.simulator.machine import World
 from replidict.testing.simulator.simulate import _Run
 from tests.support.orders import ERROR, MAX_ATTEMPTS, Aborted, check_orders, fulfil, place

@@ -6,12 +6,12 @@ from itertools import count, permutations
 
 import pytest
 
-from replidict.copy.calls import given_up
-from replidict.copy.locks import HELD, LockSpec
-from replidict.copy.proposals import Write
 from replidict.errors import NotCommitted, OutcomeUnknown
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.calls import given_up
+from replidict.local_copy.locks import HELD, LockSpec
+from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from tests.simulator.connected import connected, hold_lock, wait
 from tests.simulator.connected_scenarios import started

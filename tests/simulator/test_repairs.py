@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from replidict import Options
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.node.repair.files import NODE_FILES
 from replidict.raft.elections import Elections
-from replidict.repair.files import NODE_FILES
 from replidict.version import LEVEL, OLDEST
 from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.damaged_machine import start

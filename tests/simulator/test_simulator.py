@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import AddMember, AppendEntries
 from replidict.options import Options
-from replidict.protocol.peer_messages import AddMember, AppendEntries
 from tests.simulator import Result, run_under_faults, simulate
 from tests.simulator.__main__ import main, show, summary
 from tests.simulator.clients import Workload

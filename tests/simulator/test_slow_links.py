@@ -2,18 +2,18 @@
 
 import pytest
 
-from replidict.copy.calls import given_up
-from replidict.copy.proposals import Write
-from replidict.copy.queries import Find, Pairs
-from replidict.copy.reads import QueryRead
+from replidict.client import node_search
 from replidict.errors import ReplidictError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.calls import given_up
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.reads import QueryRead
+from replidict.messages.peer_messages import Propose
+from replidict.messages.queries import Find, Pairs
+from replidict.node.serving import connected_processes
 from replidict.options import Options
-from replidict.protocol.peer_messages import Propose
 from replidict.raft import state
-from replidict.remote import node_search
-from replidict.server import connected_processes
 from tests.simulator.connected import both_ways, connected, wait
 from tests.simulator.connected_scenarios import put_through, started
 from tests.simulator.run_under_faults import new_cluster

@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 
 from replidict.api.transaction import Commit, TransactionState
-from replidict.machine import transactions
-from replidict.machine.equality import canonical_key
-from replidict.machine.key_map import KeyMap
+from replidict.fsm import transactions
+from replidict.fsm.key_map import KeyMap
+from replidict.fsm.values.equality import canonical_key
 from tests.simulator.bank import simulate_bank
 from tests.support.history import Operation
 from tests.support.linearizability import check

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.machine import Machine
 from replidict.version import EARLIER_LEVELS, LEVEL, OLDEST, THIS, Release

@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import count, pairwise
 from random import Random
 
-from replidict.copy.proposals import Write
+from replidict.local_copy.proposals import Write
+from replidict.messages.peer_messages import AppendEntries
 from replidict.options import HAND_OVER_WITHIN, Options
-from replidict.protocol.peer_messages import AppendEntries
 from replidict.testing.simulator.machine import Machine, SimulatedNode
 from tests.simulator.autopilot_scenarios import actions, begin_closing, expect, join, members, start, wait, write
 from tests.simulator.checked_cluster import Cluster

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from replidict.copy.proposals import Write
-from replidict.copy.watch_history import Interest
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.watch_history import Interest
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.scenarios import a_leader, until
 from tests.simulator.watchers import LAGS, Watcher

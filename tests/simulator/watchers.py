@@ -16,11 +16,11 @@ import random
 from collections.abc import Hashable, Sequence
 from functools import partial
 
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import HistoryLost
-from replidict.machine.equality import canonical_key, canonical_key_of
-from replidict.machine.outcomes import KeyChange
+from replidict.fsm.outcomes import KeyChange
+from replidict.fsm.values.equality import canonical_key, canonical_key_of
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.watch_history import Cursor, Interest
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster

@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from replidict import DiskFull, NotCommitted, ReplicatedDict
-from replidict.copy import proposals
 from replidict.errors import StorageError
+from replidict.local_copy import proposals
 from replidict.raft.replication import Forwarding
 from replidict.storage import disk_space, schema, snapshot
 from replidict.storage.directory import FILE_NAME

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from replidict import TLS, Options, ReplicatedDict, StorageError
-from replidict.command.options import _read_secret
+from replidict.cli.options import _read_secret
 from replidict.raft import install_snapshot
 from replidict.security import security_for
 from replidict.storage import disk_space

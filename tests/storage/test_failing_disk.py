@@ -20,15 +20,15 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Archive, Options, OutcomeUnknown, ReplicatedDict, StorageError
-from replidict.archive.replay import has_vanished
-from replidict.archive.sources import open_source
-from replidict.command.main import main
+from replidict.cli.main import main
 from replidict.errors import DamagedStorageError
+from replidict.fsm import commands as cmd
 from replidict.http.problems import problem_of
-from replidict.machine import commands as cmd
+from replidict.messages.failures import pack, unpack
 from replidict.node import file_check
-from replidict.protocol.failures import pack, unpack
 from replidict.storage import database, disk_space, high_water_mark, offline, schema, scrubber, write_ahead_log
+from replidict.storage.archive.replay import has_vanished
+from replidict.storage.archive.sources import open_source
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, identity_of, level_of
 from replidict.storage.directory_lock import is_locked
@@ -475,7 +475,7 @@ def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
 def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, monkeypatch, undecided):
     """Its log doesn't say that this is committed, but its mark does. A warning tells of the writes after that."""
     logger = Mock()
-    monkeypatch.setattr("replidict.archive.sources.logger", logger)
+    monkeypatch.setattr("replidict.storage.archive.sources.logger", logger)
     with rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
         node.put("k", 1)
         node.store.flush()

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from replidict.errors import StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.storage import schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors

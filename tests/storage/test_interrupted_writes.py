@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from replidict.errors import StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
 from replidict.storage import database, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect

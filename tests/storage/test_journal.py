@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from replidict import Archive, DiskFull, ReplicatedDict, StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
 from replidict.node.local_history import MARGIN
 from replidict.node.memory_guard import MemoryGuard
 from replidict.storage import disk_space, log, scrubber, snapshot

@@ -11,9 +11,9 @@ from typing import Any, get_args
 import pytest
 
 from replidict.errors import StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
+from replidict.messages.peer_messages import Entry
 from replidict.storage import database, log, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect

@@ -13,9 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 from replidict import Options, ReplicatedDict, StorageError
-from replidict.command.main import main
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
+from replidict.cli.main import main
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
 from replidict.storage import disk_space, schema, scrubber
 from replidict.storage.directory import DIVERGED
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
@@ -88,7 +88,7 @@ def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr("replidict.storage.write_ahead_log.FRAMES", 10)
     monkeypatch.setattr("replidict.storage.state.state_table.STEP_PAGES", 1)
     monkeypatch.setattr("replidict.storage.state.state_table.WHOLE_BYTES", 1)
-    monkeypatch.setattr("replidict.machine.outcomes.MAX_SESSIONS", 3)
+    monkeypatch.setattr("replidict.fsm.outcomes.MAX_SESSIONS", 3)
     monkeypatch.setattr("replidict.storage.state.large_values.LARGE_BYTES", rng.choice((255, 100_000)))
     with rig(tmp_path, log_retain=rng.choice((0, 30))) as node, closing(Scrubbing(node)) as scrub:
         node.put("first", 0)

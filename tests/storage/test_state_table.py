@@ -8,10 +8,10 @@ from contextvars import copy_context
 
 import pytest
 
-from replidict.machine import commands as cmd
-from replidict.machine import digest
-from replidict.machine.codec import encode_key
-from replidict.machine.outcomes import Changes
+from replidict.fsm import commands as cmd
+from replidict.fsm import digest
+from replidict.fsm.outcomes import Changes
+from replidict.fsm.values.codec import encode_key
 from replidict.runtime.long_work import on_long_work
 from replidict.storage import scrubber
 from replidict.storage.directory import FILE_NAME

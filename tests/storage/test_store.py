@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, encode_key
-from replidict.machine.state_machine import StateMachine
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
+from replidict.messages.peer_messages import Entry
 from replidict.storage import log, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from replidict.machine.commands import NO_OP
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm.commands import NO_OP
+from replidict.messages.peer_messages import Entry
 from replidict.storage import snapshot, write_ahead_log
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark

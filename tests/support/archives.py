@@ -16,7 +16,7 @@ from pathlib import Path
 
 import paramiko
 
-from replidict.archive.places import Folder
+from replidict.storage.archive.places import Folder
 from tests.support.clusters import free_addresses, wait_until
 
 

@@ -22,7 +22,7 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import core_of, let_attach
-from replidict.client import Client
+from replidict.client.rpc import Client
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
 from replidict.runtime.threads import Latch

@@ -14,9 +14,9 @@ from typing import IO, Any, Literal
 from click.testing import CliRunner, Result
 
 from replidict import Options, ReplicatedDict
-from replidict.command.main import main
-from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import Entry
+from replidict.cli.main import main
+from replidict.fsm import commands as cmd
+from replidict.messages.peer_messages import Entry
 from replidict.storage import offline
 from tests.support.clusters import Dict
 from tests.support.storage import FRAME, WAL, flip, rig, written

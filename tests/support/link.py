@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any
 
-from replidict.protocol import peer_messages
-from replidict.protocol.peer_messages import Message
+from replidict.messages import peer_messages
+from replidict.messages.peer_messages import Message
 from replidict.security import Security
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import WireError, frame

@@ -26,10 +26,10 @@ from typing import Any
 
 from replidict import Options, ReplicatedDict
 from replidict.errors import ReplidictError
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
 from replidict.node import feature_level
+from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.security import split_address
-from replidict.server.node_runner import NodeRunner
 from replidict.version import LEVEL
 from tests.support.internals import copy_of, runner_of
 from tests.support.syncs import around_syncs

@@ -15,11 +15,11 @@ from typing import TypeVar
 
 from pysyncobj.node import Node
 
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages.peer_messages import AppendReply, Entry, Message
 from replidict.options import Options
-from replidict.protocol.peer_messages import AppendReply, Entry, Message
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot

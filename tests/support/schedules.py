@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from replidict.schedules import loop
+from replidict.api.scheduling import loop
 from tests.support.clusters import Dict
 from tests.support.internals import copy_of
 

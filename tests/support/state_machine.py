@@ -9,11 +9,11 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
-from replidict.machine.key_range import KeyRange
-from replidict.machine.outcomes import BatchApplied, Changes, Outcome, Refusal
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import BatchApplied, Changes, Outcome, Refusal
+from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode, encode, encode_key
 
 NONCE = b"n" * 16
 

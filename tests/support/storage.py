@@ -16,11 +16,11 @@ import pytest
 
 from replidict import Options
 from replidict.errors import DamagedStorageError, StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, encode_key
-from replidict.machine.outcomes import BatchApplied
-from replidict.machine.state_machine import StateMachine
-from replidict.protocol.peer_messages import Entry
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import BatchApplied
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
+from replidict.messages.peer_messages import Entry
 from replidict.storage import schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by

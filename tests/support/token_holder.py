@@ -10,12 +10,12 @@ from typing import Any
 from msgspec import inspect as mi
 from pysyncobj.poller import createPoller
 
-from replidict.copy import effects as fx
-from replidict.copy.queries import encode_query
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode, encode_key
-from replidict.operations.arguments import credentials_of
-from replidict.protocol import copy_messages as msg
+from replidict.calls.arguments import credentials_of
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.messages import copy_messages as msg
+from replidict.messages import effects as fx
+from replidict.messages.queries import encode_query
 from replidict.transport.process_connections import TcpDialer
 from replidict.version import THIS
 

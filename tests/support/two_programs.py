@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from replidict import LockLost
-from replidict.client import Client
-from replidict.machine.queues import key_of
+from replidict.client.rpc import Client
+from replidict.fsm.queues import key_of
 from replidict.security import security_for
 from tests.support.clusters import QUICK, Dict, cluster
 from tests.support.wire import SECRET

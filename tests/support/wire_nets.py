@@ -16,8 +16,8 @@ import pytest
 from pysyncobj.node import Node
 from pysyncobj.poller import Poller, PollPoller
 
+from replidict.messages.peer_messages import Lineage, MembersAre, Message, TimeoutNow
 from replidict.options import Options
-from replidict.protocol.peer_messages import Lineage, MembersAre, Message, TimeoutNow
 from replidict.security import Mode, Security
 from replidict.testing.cluster import free_addresses
 from replidict.transport import sockets

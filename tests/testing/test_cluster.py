@@ -25,8 +25,8 @@ from replidict import (
     Transaction,
     TransactionConflict,
 )
-from replidict.copy.proposals import Write
-from replidict.machine import commands as cmd
+from replidict.fsm import commands as cmd
+from replidict.local_copy.proposals import Write
 from replidict.testing import Cluster, fail_next, steal_lock
 from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from replidict.protocol.peer_messages import encode
+from replidict.messages.peer_messages import encode
 from replidict.transport.framing import frame
 from replidict.transport.handshake import DuplicateRefused
 from tests.support.link import HIGH, LOW, End

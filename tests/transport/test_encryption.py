@@ -14,9 +14,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from replidict import Options, ReplicatedDict, ReplidictError, SecurityError
-from replidict.client import Client
-from replidict.protocol import client_messages as msg
-from replidict.protocol.peer_messages import AppendEntries, Entry, TimeoutNow, encode
+from replidict.client.rpc import Client
+from replidict.messages import client_messages as msg
+from replidict.messages.peer_messages import AppendEntries, Entry, TimeoutNow, encode
 from replidict.security import security_for, split_address
 from replidict.testing.cluster import free_addresses
 from replidict.transport import dialing

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from replidict.messages.peer_messages import Propose, TimeoutNow
 from replidict.options import Options
-from replidict.protocol.peer_messages import Propose, TimeoutNow
 from replidict.transport.timeouts import Timeouts
 from tests.support.wire import MODES
 from tests.support.wire_nets import Stranger, closed

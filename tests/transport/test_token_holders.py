@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from replidict import AccessDenied, EncodingError, Options, ReplicatedDict, ReplidictError, StorageError
-from replidict.client import Client
+from replidict.client.rpc import Client
 from replidict.security import Security, security_for
 from replidict.testing.cluster import free_addresses
 from replidict.token_keys import Token, new_token, parse_token

@@ -18,8 +18,8 @@ from pysyncobj.node import Node
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller, PollPoller, SelectPoller
 
 from replidict.errors import ReplidictError
-from replidict.protocol import peer_messages
-from replidict.protocol.peer_messages import Message, Propose, TimeoutNow
+from replidict.messages import peer_messages
+from replidict.messages.peer_messages import Message, Propose, TimeoutNow
 from replidict.runtime import logging_thread
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.security import Mode, security_for

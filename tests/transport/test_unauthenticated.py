@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from pysyncobj.node import Node
 
-from replidict.protocol.peer_messages import Lineage, MembersAre, Propose, encode
+from replidict.messages.peer_messages import Lineage, MembersAre, Propose, encode
 from replidict.security import Mode
 from replidict.transport import admission
 from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated

@@ -20,8 +20,8 @@ from cryptography.x509.oid import ExtensionOID
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from replidict.protocol import client_messages, peer_messages
-from replidict.protocol.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
+from replidict.messages import client_messages, peer_messages
+from replidict.messages.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
 from replidict.security import TLS, Mode, Security, security_for
 from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.handshake import (

@@ -32,10 +32,10 @@ from math import inf
 
 import msgspec
 
-from replidict.autopilot_state import AUTOPILOT_LEVEL, AutopilotState, Forgotten, MemberChange
 from replidict.errors import ReplidictError
+from replidict.fsm.autopilot_state import AUTOPILOT_LEVEL, AutopilotState, Forgotten, MemberChange
+from replidict.messages.member_names import MOVING_LEVEL
 from replidict.options import Options
-from replidict.protocol.member_names import MOVING_LEVEL
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery.votes import RECONNECT, Decision, Observation, Observations, Place, Votes, next_health
 from replidict.raft.handover import RETRY_AFTER

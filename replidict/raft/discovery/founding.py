@@ -32,8 +32,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from replidict.autopilot_state import AutopilotState
-from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
+from replidict.fsm.autopilot_state import AutopilotState
+from replidict.messages.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
 from replidict.raft.discovery.votes import Place, choose_voters, weakness
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity, Members

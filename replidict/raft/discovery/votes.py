@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from replidict.autopilot_state import Action
+from replidict.fsm.autopilot_state import Action
 from replidict.raft.configurations import MemberSet
 from replidict.raft.peer import DEFAULT_PRIORITY, Health
 from replidict.runtime.wall_times import TOLERANCE

@@ -33,8 +33,8 @@ from typing import NamedTuple
 import msgspec
 from typing_extensions import override
 
-from replidict.machine.leases import DEADLINE_ROW
-from replidict.machine.outcomes import KeyChange
+from replidict.fsm.leases import DEADLINE_ROW
+from replidict.fsm.outcomes import KeyChange
 from replidict.runtime.long_work import keep_alive, paced
 from replidict.storage import schema
 from replidict.storage.node_file import NodeFile

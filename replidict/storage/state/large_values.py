@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
-from replidict.machine import commands as cmd
-from replidict.machine.outcomes import Changes
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Changes
 from replidict.storage.log import ENTRY_BITS, LAST_ENTRY, CachedLog, LogRow, ids
 from replidict.storage.schema import FileFormat, has_large, put
 

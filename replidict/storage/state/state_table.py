@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 
 from replidict.errors import EncodingError, counted
-from replidict.machine.codec import encode_large
-from replidict.machine.key_map import MakeItem
-from replidict.machine.outcomes import Changes, Item, KeyChange, Session
-from replidict.machine.state_machine import LoadedState, ReplacedState
+from replidict.fsm.key_map import MakeItem
+from replidict.fsm.outcomes import Changes, Item, KeyChange, Session
+from replidict.fsm.state_machine import LoadedState, ReplacedState
+from replidict.fsm.values.codec import encode_large
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported
 from replidict.storage import schema

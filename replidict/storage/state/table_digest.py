@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
-from replidict.machine.digest import StateDigest, digest_of
-from replidict.machine.outcomes import Changes, Session
+from replidict.fsm.digest import StateDigest, digest_of
+from replidict.fsm.outcomes import Changes, Session
 from replidict.storage.schema import ONE_STATEMENT, Applied
 from replidict.storage.state.journal import Overwrites
 

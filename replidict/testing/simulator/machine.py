@@ -16,13 +16,13 @@ from typing import Any, Self, TypeVar
 from typing_extensions import override
 
 from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageError, raise_copy, removed
-from replidict.machine.codec import DEFAULT_CODEC
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages.peer_messages import Message, Process
 from replidict.node.assembly import NodeParts
 from replidict.node.environment import Environment, MemberSettings
 from replidict.node.founder_check import StatusAt
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import Message, Process
 from replidict.runtime.threads import Call
 from replidict.security import split_address
 from replidict.storage import schema
@@ -399,7 +399,7 @@ class Machine:
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            if store.member.members.excludes(store.member.identity):  # as in `server.node_runner`
+            if store.member.members.excludes(store.member.identity):  # as in `node.lifecycle.node_runner`
                 raise removed(self.address)
             self.parts.recover()
             cluster.observer.stepped(self)

@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from typing_extensions import override
 
-from replidict.protocol.peer_messages import Lineage, MembersAre, Message, Process, decode, encode
-from replidict.protocol.transport import Node, Transport
+from replidict.messages.peer_messages import Lineage, MembersAre, Message, Process, decode, encode
+from replidict.messages.transport import Node, Transport
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
 from replidict.transport.tcp_transport import MemberInterface, is_another, refusal

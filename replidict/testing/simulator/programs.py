@@ -18,12 +18,12 @@ from replidict.aio.async_dict import AsyncDict
 from replidict.aio.waiting import Driver, Inbox, TaskWaiter
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.copy.calls import Prepared
-from replidict.copy.dict_copy import DictCopy
-from replidict.copy.waiting import Steps
 from replidict.errors import ReplidictError, brief, noun_for
-from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, decode_key
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.waiting import Steps
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds
 from replidict.status import Status

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from replidict.operations.arguments import is_coroutine_function
+from replidict.calls.arguments import is_coroutine_function
 from replidict.options import Options, Seconds, as_seconds
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine, World

@@ -86,7 +86,7 @@ def replay(record: Record, points: list[tuple[int, str]]) -> Iterator[tuple[str,
 def check_after_reboot(story: Story, ledger: Ledger, rng: random.Random) -> str | None:
     """Return the violation that the story finds on its disks, or None."""
     try:
-        with mock.patch("replidict.server.node_runner.boot_id", return_value="after the cut"), closing(story):
+        with mock.patch("replidict.node.lifecycle.node_runner.boot_id", return_value="after the cut"), closing(story):
             story.check(ledger, rng)
     except (AssertionError, ReplidictError, OSError, ValueError) as error:
         return f"{type(error).__name__}: {error}"

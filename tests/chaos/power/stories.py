@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from replidict import RemovedError, ReplicatedDict
-from replidict.archive.node_files import SNAPSHOTS
 from replidict.node import backups
-from replidict.repair.files import DAMAGED, MEMBER
+from replidict.node.repair.files import DAMAGED, MEMBER
 from replidict.storage import snapshot
+from replidict.storage.archive.node_files import SNAPSHOTS
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.storage.state import journal

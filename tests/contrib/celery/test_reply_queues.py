@@ -11,7 +11,7 @@ from kombu import Exchange, Queue
 
 from replidict import AccessDenied
 from replidict.contrib.celery import pieces, reply_queues
-from replidict.machine.access import guard
+from replidict.fsm.access import guard
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 

@@ -19,13 +19,13 @@ from kombu.exceptions import EncodeError, OperationalError
 from replidict import AccessDenied, HistoryLost, NotCommitted, Options, OutcomeUnknown, ReplicatedDict
 from replidict import Queue as JobQueue
 from replidict.api.for_adapters import NewValues, announce
+from replidict.calls import prefetch
 from replidict.contrib import opened
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.celery import Scheduler, etas, site
 from replidict.contrib.celery.worker import ConsumerStep
-from replidict.copy import leases, locks
-from replidict.machine.commands import EndLeases
-from replidict.operations import prefetch
+from replidict.fsm.commands import EndLeases
+from replidict.local_copy import leases, locks
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of

@@ -12,10 +12,10 @@ E3   Nothing is synced to disk: `Outbox.commit_and_send`, and rule 1 of `storage
 E4   A crash between writing a dump and truncating the journal loses data: both are in one file and one transaction.
 E5   A snapshot is acknowledged even if it can't be loaded: `InstallSnapshot._install`.
 E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
-E7   A command that raises is applied twice, or stops every node: rule 2 of `machine.state_machine`.
+E7   A command that raises is applied twice, or stops every node: rule 2 of `fsm.state_machine`.
 E8   Several members can change at once, and changes are forgotten after a restart: `raft.reconfiguration`.
 E9   A deposed leader considers itself the leader for 30 s: rule 6 of `Elections`.
-E10  Some callbacks are never called: rules 2 to 5 of `copy.proposals`.
+E10  Some callbacks are never called: rules 2 to 5 of `local_copy.proposals`.
 E11  A command may be committed although its error is `LEADER_CHANGED`: there is no such answer.
 E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `Elections`.
 E13  Methods are identified by their position in a list: commands have tags that never change.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replidict.protocol.peer_messages import RequestVote
+from replidict.messages.peer_messages import RequestVote
 from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations
 from replidict.raft.elections import Elections

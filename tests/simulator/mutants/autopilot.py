@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.autopilot_state import AutopilotState
+from replidict.fsm.autopilot_state import AutopilotState
 from replidict.raft import reconfiguration
 from replidict.raft.configurations import MemberSet
 from replidict.raft.discovery import autopilot, votes

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from math import inf
 
-from replidict.copy import leases
-from replidict.copy.leases import HeldLeases
-from replidict.copy.proposals import Proposals
-from replidict.protocol import copy_messages as msg
-from replidict.remote import eras, network_link, node_search, way_back
-from replidict.remote.eras import Eras
-from replidict.remote.link import NodeLink
-from replidict.remote.node_health import NodeHealth
-from replidict.remote.node_search import NodeSearch
-from replidict.server.feeds.copy_feed import CopyFeed
+from replidict.client import eras, network_link, node_search, way_back
+from replidict.client.eras import Eras
+from replidict.client.link import NodeLink
+from replidict.client.node_health import NodeHealth
+from replidict.client.node_search import NodeSearch
+from replidict.local_copy import leases
+from replidict.local_copy.leases import HeldLeases
+from replidict.local_copy.proposals import Proposals
+from replidict.messages import copy_messages as msg
+from replidict.node.serving.copy_feed import CopyFeed
 from tests.simulator import connected_returns as returns
 from tests.simulator import connected_scenarios as scenarios
 from tests.simulator import connected_twins as twins

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from replidict.copy import proposals
-from replidict.protocol.peer_messages import ConfirmLeader
+from replidict.local_copy import proposals
+from replidict.messages.peer_messages import ConfirmLeader
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.engine import Engine
 from replidict.raft.outbox import Outbox

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from replidict.copy import leases, locks
-from replidict.machine import commands as cmd
-from replidict.machine import locks as machine_locks
-from replidict.machine import state_machine
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm import locks as machine_locks
+from replidict.fsm import state_machine
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy import leases, locks
 from replidict.node.cluster_clock import ClockKeeper
 from tests.simulator import coordination_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from replidict.protocol.peer_messages import DigestAt
+from replidict.messages.peer_messages import DigestAt
 from replidict.raft.digest_comparison import DigestComparison, _Comparison
 from replidict.raft.peer import Peer
 from replidict.storage.scrubber import Scrubber

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 from unittest import mock
 
-from replidict.copy import reads
+from replidict.local_copy import reads
+from replidict.messages.peer_messages import AppendEntries, ConfirmLeader, ReadIndexReply, ReadIndexRequest, VoteReply
 from replidict.options import CLOCK_DRIFT
-from replidict.protocol.peer_messages import AppendEntries, ConfirmLeader, ReadIndexReply, ReadIndexRequest, VoteReply
 from replidict.raft import elections, outbox, read_index, replication
 from replidict.raft import elections as raft_elections
 from replidict.raft.peer import Peer

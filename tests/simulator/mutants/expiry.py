@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from replidict.copy.leases import HeldLeases
-from replidict.copy.reads import Reads
-from replidict.machine.coordination import CoordinationState
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm.coordination import CoordinationState
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.leases import HeldLeases
+from replidict.local_copy.reads import Reads
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.storage.last_run import LastRun
 from tests.simulator import expiry_scenarios as scenarios

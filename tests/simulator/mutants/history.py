@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from replidict.messages.peer_messages import Entry
 from replidict.node.assembly import NodeParts
 from replidict.node.local_history import LocalHistory
-from replidict.protocol.peer_messages import Entry
 from tests.simulator import history_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from replidict.messages.peer_messages import LinksAre
 from replidict.node import feature_level
-from replidict.protocol.peer_messages import LinksAre
 from replidict.raft.peer import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from replidict.errors import StorageError
-from replidict.protocol.peer_messages import AppendEntries, AppendReply, SnapshotPiece, VoteReply
+from replidict.messages.peer_messages import AppendEntries, AppendReply, SnapshotPiece, VoteReply
 from replidict.raft import (
     elections,
     engine,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from replidict.protocol.peer_messages import AddMember, RemoveMember, Verdict
+from replidict.messages.peer_messages import AddMember, RemoveMember, Verdict
 from replidict.raft import engine, reconfiguration, replication, state
 from replidict.raft import state as raft_state
 from replidict.raft.configurations import Configurations, MemberSet

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from replidict.copy import effects as fx
-from replidict.copy.effects import Watching
-from replidict.copy.locks import LockRequests, standing_in
+from replidict.client.partial_copy import PartialCopy, _outcome_of
+from replidict.local_copy.locks import LockRequests, standing_in
+from replidict.messages import effects as fx
+from replidict.messages.effects import Watching
 from replidict.node.deadline_history import DeadlineHistory
-from replidict.remote.partial_copy import PartialCopy, _outcome_of
-from replidict.server.feeds import effect_feed, pending_queries
-from replidict.server.feeds.copy_feed import CopyFeed
-from replidict.server.feeds.effect_feed import EffectFeed
+from replidict.node.serving import effect_feed, pending_queries
+from replidict.node.serving.copy_feed import CopyFeed
+from replidict.node.serving.effect_feed import EffectFeed
 from tests.simulator import partial_copy_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

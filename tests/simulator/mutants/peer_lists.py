@@ -1,5 +1,5 @@
-"""Mutants of `node.founder_check` and `server.peer_lists`. They have a list of their own, because their stories need a
-site with several clusters."""
+"""Mutants of `node.founder_check` and `node.cluster.peer_lists`. They have a list of their own, because their stories
+need a site with several clusters."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from replidict.node import founder_check
+from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import FounderCheck
 from replidict.raft.elections import Elections
-from replidict.server import peer_lists
 from replidict.storage.directory import founded_by
 from replidict.storage.member_record import MemberRecord
 from tests.simulator import peer_list_scenarios as stories

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from replidict.machine.size import quotas
-from replidict.machine.size.eviction import Evictor
+from replidict.fsm.size import quotas
+from replidict.fsm.size.eviction import Evictor
 from tests.simulator import quota_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

@@ -1,16 +1,16 @@
-"""Mutants of `repair.steps`, `repair.leader` and `raft.divergence`."""
+"""Mutants of `node.repair.steps`, `node.repair.leader` and `raft.divergence`."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from replidict.messages.client_messages import RepairVerdict
+from replidict.messages.peer_messages import RemoveMember
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.client_messages import RepairVerdict
-from replidict.protocol.peer_messages import RemoveMember
+from replidict.node.repair import steps
+from replidict.node.repair.leader import RepairCoordinator
 from replidict.raft import divergence, install_snapshot
 from replidict.raft.engine import Engine
-from replidict.repair import steps
-from replidict.repair.leader import RepairCoordinator
 from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

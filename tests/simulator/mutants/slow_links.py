@@ -6,13 +6,13 @@ from math import inf
 
 from msgspec.structs import replace
 
-from replidict.copy.congestion import Congestion
+from replidict.client import node_judge, transfers
+from replidict.client.network_link import NetworkLink
+from replidict.client.node_judge import NodeJudge, Verdict
+from replidict.client.transfers import Transfers
+from replidict.local_copy.congestion import Congestion
 from replidict.raft import handover, slow_links
 from replidict.raft.slow_links import SlowLinks
-from replidict.remote import node_judge, transfers
-from replidict.remote.network_link import NetworkLink
-from replidict.remote.node_judge import NodeJudge, Verdict
-from replidict.remote.transfers import Transfers
 from tests.simulator import slow_link_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

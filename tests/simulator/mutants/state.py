@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
-from replidict.copy import proposals
-from replidict.machine import commands as cmd
-from replidict.machine import state_machine as module
-from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, Session
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm import commands as cmd
+from replidict.fsm import state_machine as module
+from replidict.fsm.outcomes import BatchApplied, Outcome, Refusal, Session
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy import proposals
 from replidict.node.raft_node import RaftNode
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.engine import Engine

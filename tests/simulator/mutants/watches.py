@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from replidict.copy.watch_history import Cursor, Found, History, Waiters
-from replidict.machine.outcomes import KeyChange
-from replidict.machine.state_machine import StateMachine
+from replidict.fsm.outcomes import KeyChange
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.watch_history import Cursor, Found, History, Waiters
 from tests.simulator import watch_scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 

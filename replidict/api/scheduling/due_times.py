@@ -1,0 +1,124 @@
+"""`DueTimes`: when a schedule is due. All times here are in UTC, because Python compares two times of the same zone by
+what its clocks show, which is wrong when daylight saving time ends."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+from replidict.calls.arguments import seconds_of, text_of
+from replidict.errors import brief
+from replidict.options import Seconds
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+SHORTEST = 0.001
+"""The minimum of `every`, in seconds."""
+
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+Zone = str | ZoneInfo | dt.timezone
+
+
+class DueTimes:
+    """The times of a cron expression in a time zone, or the multiples of an interval since the epoch."""
+
+    def __init__(self, cron: str | None, every: Seconds | None, timezone: Zone = "UTC") -> None:
+        """Raises `ValueError` for invalid arguments. Only `after` finds out whether `cron` is valid."""
+        if (cron is None) == (every is None):
+            raise ValueError("a schedule needs either cron=, such as '0 3 * * *', or every=, in seconds, but not both")
+        self.zone = _zone_of(timezone)
+        self._cron = "" if cron is None else _expression_of(cron)
+        self._every = None if every is None else _interval_of(every)
+        self.text = f"{self._cron} ({self.zone})" if self._every is None else f"every {_seconds_in(self._every)} s"
+        """Describes the times for people. Schedules with the same text have the same times."""
+
+    def after(self, time: datetime) -> datetime:
+        """Return the first due time that is later than `time`."""
+        if self._every is not None:
+            return EPOCH + ((time - EPOCH) // self._every + 1) * self._every
+        from cronsim import CronSim, CronSimError  # most programs never need it
+
+        try:
+            for each in CronSim(self._cron, time.astimezone(self.zone)):
+                # During the hour that is repeated in autumn, cronsim may begin with a time of the hour before.
+                if (due := each.astimezone(UTC)) > time:
+                    return due
+        except CronSimError as error:
+            raise ValueError(
+                f"cron={brief(self._cron)}: {str(error).lower()}. The fields are minute, hour, day of the month, month "
+                "and day of the week, as in '0 3 * * *'"
+            ) from None
+        raise ValueError(f"cron={brief(self._cron)}: no date matches this expression")
+
+    def latest(self, after: datetime, until: datetime) -> datetime | None:
+        """Return the last due time that is later than `after` and not later than `until`, or None if there is none.
+        This is a binary search, so years of missed times take only a few dozen steps."""
+        found = None
+        limit = until
+        while (first := self.after(found or after)) <= until:
+            middle = first + (limit - first) / 2
+            later = self.after(middle)
+            found, limit = (later, limit) if later <= until else (first, middle)
+        return found
+
+
+def zone_in(text: str) -> dt.tzinfo:
+    """Return the time zone that a `DueTimes.text` names, or UTC if it names none that this machine knows."""
+    name = text.partition(" (")[2].removesuffix(")") or "UTC"
+    try:
+        return (datetime.strptime(name, "UTC%z").tzinfo or UTC) if name.startswith(("UTC+", "UTC-")) else _zone_of(name)
+    except ValueError:
+        return UTC
+
+
+def _expression_of(cron: str) -> str:
+    """Normalize the spaces, and refuse a step that doesn't fit its field. Cron would run `*/90 * * * *` every hour."""
+    if (text := text_of(cron, "cron", 1).strip()).startswith("@"):
+        if text.lower() not in NICKNAMES:
+            raise ValueError(f"cron={brief(cron)}: must be five fields, or one of {', '.join(NICKNAMES)}")
+        return NICKNAMES[text.lower()]
+    fields = text.split()
+    for field, most in zip(reversed(fields), (7, 12, 31, 24, 60, 60), strict=False):
+        if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
+            raise ValueError(
+                f"cron={brief(cron)}: the step in {brief(field)} must be at most {most}, because it counts only "
+                "within its field. For a longer interval, use every="
+            )
+    return " ".join(fields)
+
+
+def _interval_of(every: Seconds) -> timedelta:
+    if (seconds := seconds_of(every, "every")) < SHORTEST:
+        raise ValueError(f"every={brief(every)}: must be at least {SHORTEST} seconds")
+    return timedelta(seconds=seconds)
+
+
+def _seconds_in(interval: timedelta) -> str:
+    return f"{interval.total_seconds():f}".rstrip("0").rstrip(".")
+
+
+def _zone_of(timezone: object) -> dt.tzinfo:
+    if isinstance(timezone, ZoneInfo | dt.timezone):
+        return timezone
+    if not isinstance(timezone, str):
+        raise ValueError(f"timezone={brief(timezone)}: must be a name such as 'Europe/Berlin', or a ZoneInfo")
+    if timezone == "UTC":  # needs no time zone database
+        return UTC
+    try:
+        return ZoneInfo(timezone)
+    except (LookupError, ValueError, OSError):
+        raise ValueError(
+            f"timezone={brief(timezone)}: this machine knows no such time zone. Give a name such as 'Europe/Berlin'. "
+            "If the name is right, install the time zone database with `pip install tzdata`"
+        ) from None

@@ -1,0 +1,89 @@
+"""`TypedListing`: lists the keys of a view with `type=` without the records of schedules, which fit no such type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, TypeVar
+
+from replidict.api.scheduling.records import FOLDER, decode_record, records_of
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.value_codec import ValueCodec
+from replidict.fsm.outcomes import Item
+from replidict.local_copy.key_ranges import FrozenPart
+from replidict.messages.queries import CountJobs, pack_text
+
+Row = TypeVar("Row", bound=tuple[Any, ...])
+
+KEYS_PER_QUERY = 100
+"""Listing this many keys through the node is assumed to take as long as one more query."""
+
+
+def is_hidden(codec: ValueCodec, key: object, data: bytes | None) -> bool:
+    """Whether a view leaves out this key. The value must be a record, because a program's key may look the same."""
+    if codec.converter is None or type(key) is not str or FOLDER not in key:
+        return False
+    return decode_record(data or b"", codec.codec) is not None
+
+
+def _like_records(items: Mapping[Any, Any]) -> list[str]:
+    return [key for key in items if type(key) is str and FOLDER in key]
+
+
+def _without(items: Mapping[Any, Any], hidden: set[str]) -> Mapping[Any, Any]:
+    return {key: item for key, item in items.items() if key not in hidden} if hidden else items
+
+
+def without_records(codec: ValueCodec, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Return the items that a view lists."""
+    if codec.converter is None:
+        return items
+    return _without(items, {key for key in _like_records(items) if is_hidden(codec, key, items[key].value)})
+
+
+def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Row]], limit: int | None) -> list[Row]:
+    """Return a full page of the rows that a view lists. `read(limit)` returns rows that begin with a key and its item.
+    A page with records is read again with a higher limit, so that it still shows one moment."""
+    if codec.converter is None:
+        return read(limit)
+    asked = limit
+    while True:
+        rows = read(asked)
+        shown = [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
+        if asked is None or limit is None or len(rows) < asked or len(shown) >= limit:
+            return shown[:limit]
+        asked = limit + 2 * (len(rows) - len(shown))
+
+
+class TypedListing:
+    """The methods of `Keyspace` that list all keys."""
+
+    def __init__(self, keyspace: Keyspace, codec: ValueCodec) -> None:
+        self._keyspace = keyspace
+        self._codec = codec
+
+    def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
+        """Return all items, as `Keyspace.items` does."""
+        items = self._keyspace.items(values=values)
+        keys = self._like_records_in(items) if isinstance(items, FrozenPart) else _like_records(items)
+        found = {key: items[key] if items[key].value else self._keyspace.find(key) for key in keys}
+        hidden = {key for key, item in found.items() if item is None or is_hidden(self._codec, key, item.value)}
+        return _without(items, hidden)
+
+    def _like_records_in(self, part: FrozenPart) -> list[str]:
+        """Like `_like_records`, but without listing the part. A record that is gone now has changed since."""
+        candidates = [*self._keyspace.copied_keys_containing(FOLDER), *part.changed_keys()]
+        return [key for key in candidates if FOLDER in key and key in part]
+
+    def count(self) -> int:
+        """Return the number of keys."""
+        keyspace = self._keyspace
+        if not (count := keyspace.count()):
+            return 0
+        if keyspace.lists(keyspace.prefix):
+            found = [(key, item) for key in keyspace.copied_keys_containing(FOLDER) if (item := keyspace.find(key))]
+        else:
+            queues = keyspace.ask(CountJobs(pack_text(keyspace.prefix), nested=True)).job_counts
+            if count < KEYS_PER_QUERY * (len(queues) - 1):
+                return len(self.items(values=False))
+            found = [pair for queue in queues for pair in keyspace.pairs(records_of(queue), None, None)[1]]
+        return max(count - sum(is_hidden(self._codec, key, item.value) for key, item in found), 0)

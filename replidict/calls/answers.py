@@ -1,0 +1,184 @@
+"""Answers queries (see `messages.queries`) from a copy that has all keys, and gets answers for any copy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from replidict.calls.entries import counts_of, entries_of, jobs_of, last_of, length_of
+from replidict.errors import NotCommitted, ReadTimeout
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import JobRecord, key_of
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.transactions import conflicts_under
+from replidict.fsm.values.equality import canonical_keys
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import count_keys, items_under, pairs_in_order
+from replidict.local_copy.locks import holders_in
+from replidict.local_copy.usage import sum_usage
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages import queries as q
+from replidict.messages.effects import Answer, Row
+from replidict.runtime.threads import in_node_thread
+
+
+def asking(waiter: Waiter, query: q.Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
+    """Return the answer to a query: from the copy if it has all keys, and otherwise from the node."""
+    copy = waiter.copy
+    yield from waiter.before_read(seconds, linearizable)
+    if copy.prefixes is not None:
+        return (yield from waiter.ask(query, seconds, linearizable))
+    if linearizable:
+        yield from waiter.read_barrier(seconds)
+    return answer_to(copy, query)
+
+
+def before_write(waiter: Waiter, query: q.Query, seconds: float) -> Steps[Answer]:
+    """Like `asking`, for a write that depends on the answer. It fails with `NotCommitted` if there is none."""
+    try:
+        return (yield from asking(waiter, query, seconds))
+    except ReadTimeout as error:
+        raise NotCommitted(f"this write was not sent, because it needs a read first: {error}") from None
+
+
+def answer_to(copy: DictCopy, query: q.Query) -> Answer:
+    """Answer a query from a copy that has all keys. Any thread may call this, but only the node's thread may have a
+    transaction's reads checked."""
+    return _ANSWERS[type(query)](copy, query)
+
+
+def is_quick(machine: StateMachine, query: q.Query) -> bool:
+    """Whether the node's thread can answer a query at once, however large the dict is."""
+    match query:
+        case q.ReadEntries(prefix, limit=0, since=None):
+            return prefix in machine.coordination.queues.series
+        case q.CountJobs(prefix, nested):
+            return nested or q.unpack_text(prefix) in machine.coordination.queues.series
+        case q.Holders(name):
+            return name is not None
+    return isinstance(query, q.Find | q.Tokens | q.Quotas)
+
+
+def row_of(machine: StateMachine, item: Item, values: bool = True, job: JobRecord | None = None) -> Row:
+    """Return the row of an answer."""
+    leases = machine.coordination.leases
+    value = item.value if values else b""
+    if (expiring := leases.expiring.get(item.position)) is None:
+        return Row(item.key, value, item.revision, item.position, None, None, job)
+    deadline = leases.deadline(item.position)
+    return Row(item.key, value, item.revision, item.position, deadline, expiring.lease, job, expiring.wall_ms)
+
+
+def _find(copy: DictCopy, query: q.Find) -> Answer:
+    machine = copy.machine
+    expected = query.expected
+    changed = None
+    items = machine.items if in_node_thread() else machine.readable  # partial copies don't hide expired keys
+    rows = [row_of(machine, item) for key in canonical_keys(query.keys) if (item := items.get(key)) is not None]
+    if expected is not None:
+        reads = cmd.TransactUnder(expected.checks, [], expected.whole, ranges=expected.ranges, read_at=-1)
+        changed = conflicts_under(machine, reads)
+    return Answer(0, machine.revision, rows, len(items), changed)
+
+
+def _pairs(copy: DictCopy, query: q.Pairs) -> Answer:
+    machine = copy.machine
+    if query.prefix is None:
+        revision = machine.settled
+        items = [item for _, item in machine.copy().items()]
+    else:
+        after = None if query.after is None else q.unpack_text(query.after)
+        revision, pairs = pairs_in_order(machine, q.unpack_text(query.prefix), after, query.limit, query.reverse)
+        items = [item for _, item in pairs]
+    return Answer(0, revision, [row_of(machine, item, query.values) for item in items])
+
+
+def _count(copy: DictCopy, query: q.Count) -> Answer:
+    return Answer(count=count_keys(copy.machine, q.unpack_text(query.prefix)))
+
+
+def _last(copy: DictCopy, query: q.Last) -> Answer:
+    item = last_item(copy.machine, q.unpack_text(query.prefix))
+    return Answer(rows=[] if item is None else [row_of(copy.machine, item)])
+
+
+def last_item(machine: StateMachine, prefix: str) -> Item | None:
+    """Return the item that was inserted last, among those with a prefix or, if that is empty, among all."""
+    if prefix:
+        items: Any = items_under(machine, prefix)  # `Mapping` doesn't know that it can be reversed
+        return next((items[key] for key in reversed(items)), None)
+    while True:
+        try:
+            held = machine.items
+            item = next(reversed(held.values()), None)
+            if item is not None or not held:  # the iterator may also end early when the dict changes
+                return item
+        except RecursionError:
+            raise
+        except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
+            pass
+
+
+def _holders(copy: DictCopy, query: q.Holders) -> Answer:
+    return Answer(holders=holders_in(copy.machine, query.name))
+
+
+def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
+    # Read the last number before the entries, and the numbering after them: see `api.streams`.
+    machine = copy.machine
+    prefix = query.prefix
+    after = query.after
+    last = last_of(copy, prefix)
+    if query.since is not None:
+        after = last
+        while (item := machine.find(key_of(prefix, after))) is not None and item.revision > query.since:
+            after -= 1
+    rows = [row_of(machine, item, query.values) for _, _, item in entries_of(copy, prefix, after, query.limit)]
+    return Answer(rows=rows, count=last, series=machine.coordination.queues.series.get(prefix), position=after)
+
+
+def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
+    return Answer(count=length_of(copy, query.prefix))
+
+
+def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
+    under = q.unpack_text(query.prefix)
+    if not query.nested:
+        return Answer(job_counts={"": counts_of(copy, under)})
+    indexes = copy.machine.coordination.queues.indexes.copy()
+    counts = {prefix[len(under) :]: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)}
+    return Answer(job_counts=counts)
+
+
+def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:
+    jobs = jobs_of(copy, query.prefix, query.state, query.after, query.limit)
+    return Answer(rows=[row_of(copy.machine, item, query.values, job) for job, item in jobs])
+
+
+def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
+    by_id = copy.machine.coordination.tokens.by_id
+    found = by_id.copy().values() if query.token_id is None else [by_id.get(query.token_id)]
+    return Answer(tokens=[token for token in found if token is not None])
+
+
+def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
+    table = copy.machine.quotas
+    found = table.under(q.unpack_text(query.under)) if table else []
+    return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in found])
+
+
+_ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {
+    q.Find: _find,
+    q.Pairs: _pairs,
+    q.Count: _count,
+    q.Last: _last,
+    q.Holders: _holders,
+    q.ReadEntries: _entries,
+    q.CountEntries: _count_entries,
+    q.CountJobs: _count_jobs,
+    q.Jobs: _jobs,
+    q.Tokens: _tokens,
+    q.Quotas: _quotas,
+    q.SumUsage: lambda copy, query: sum_usage(copy.machine, query),
+}

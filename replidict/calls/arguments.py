@@ -1,0 +1,593 @@
+"""Checks the arguments of public calls."""
+
+from __future__ import annotations
+
+import inspect
+import linecache
+import math
+import re
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import chain, islice
+from math import inf
+from pathlib import Path
+from types import CoroutineType, FrameType, GeneratorType
+from typing import Any
+
+from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
+from replidict.fsm.access.rights import outermost
+from replidict.fsm.access.work import weight_of
+from replidict.fsm.values.codec import (
+    DEFAULT_CODEC,
+    Codec,
+    FaithfulCodec,
+    Oversized,
+    encode,
+    encode_all,
+    encode_key,
+    without_label,
+)
+from replidict.fsm.values.equality import find_key
+from replidict.messages.discovery_messages import ADDRESSES_MAX
+from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
+from replidict.runtime.operating_system import SECONDS_MAX
+from replidict.runtime.paths import warn_of_remote_directory
+from replidict.security import (
+    TLS,
+    Secret,
+    Security,
+    Strings,
+    checked_address,
+    is_loopback,
+    is_same,
+    security_for,
+    split_address,
+)
+
+# -- argument checks --------------------------------------------------------------------------------------------------
+#
+# These checks run before a call changes anything. If an argument is invalid, the `ValueError` names it.
+
+
+TTL_MAX = 100 * 365 * 86_400.0
+"""The maximum time to live, in seconds. Larger values are clamped to it."""
+ZONE_MAX = 100  # characters
+
+NAME_MAX = 1000
+"""The maximum length of a lock's name, and of its `info`, in characters."""
+
+
+def check_kinds(options: object, codec: object, tls: object, share: object) -> None:
+    """Raise `ValueError` if one of these arguments of `ReplicatedDict` has the wrong type."""
+    if not isinstance(options, Options):
+        raise ValueError(f"options={brief(options)}: must be an Options(...)")
+    if not all(callable(getattr(codec, method, None)) for method in ("encode", "decode")):
+        raise ValueError(f"codec={brief(codec)}: must have encode() and decode(), see replidict.Codec")
+    if tls is not None and not isinstance(tls, TLS):
+        raise ValueError(f"tls={brief(tls)}: must be a TLS(cert=, key=, ca=)")
+    if not isinstance(share, bool):
+        raise ValueError(f"share={brief(share)}: must be True or False")
+
+
+def listening_at(listen: str | None, address: str | None) -> str | None:
+    """Check `listen` and return it. If it is None, the node listens at its own address."""
+    if listen is None:
+        return None
+    if address is None:
+        raise ValueError("listen= needs address=: the host:port at which the peers reach this node")
+    return checked_address(listen, "listen", to_listen=True)
+
+
+def _check_insecure(insecure: object) -> None:
+    if isinstance(insecure, str):  # the str "false", perhaps from a settings file, would count as True
+        raise ValueError(f"insecure={brief(insecure)}: must be True or False")
+
+
+def addresses_of(addresses: str | Strings) -> list[str]:
+    """Check the first argument of `connect`, and return the addresses in normalized form."""
+    if isinstance(addresses, str):
+        listed = [each.strip() for each in addresses.split(",") if each.strip()]
+    else:
+        listed = list(addresses) if isinstance(addresses, Iterable) else []
+    if not listed:
+        raise ValueError(f"addresses={brief(addresses)}: must name at least one member, as 'host:port'")
+    return list(dict.fromkeys(checked_address(each, "addresses") for each in listed))
+
+
+def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
+    """Check the argument `copy`. Returns None for all keys, or the prefixes, none of which begins with another."""
+    if isinstance(copy, bool):
+        return None if copy else ()
+    listed = [copy] if isinstance(copy, str) or not isinstance(copy, Iterable) else list(copy)
+    if not all(isinstance(each, str) for each in listed):
+        raise ValueError(f"copy={brief(copy)}: must be True, False, or the prefixes to copy, such as ['flags/']")
+    for prefix in listed:
+        if prefix.endswith("*"):
+            warn_caller(f"the prefix {brief(prefix)} in copy= is not a pattern: write {brief(prefix.rstrip('*'))}")
+    return None if "" in listed else outermost(map(str.__str__, listed))
+
+
+def credentials_of(
+    addresses: list[str],
+    tls: TLS | None,
+    secret: Secret | None,
+    insecure: bool,
+    token: str | Callable[[], str] | None = None,
+    require_encryption: bool = False,
+) -> Security:
+    """Return the security settings of a process that connects to these addresses."""
+    _check_insecure(insecure)
+    if callable(token):
+        check_plain(token, "connect", "await it first, or give a plain function")
+    if secret is not None or token is not None:
+        return security_for(addresses[0], tls, secret, insecure, token=token, require_encryption=require_encryption)
+    if tls is not None:
+        return Security("tls", tls=tls)
+    exposed = [each for each in addresses if not is_loopback(split_address(each)[0])]
+    if exposed and not insecure:
+        raise SecurityError(
+            f"{exposed[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True if its "
+            "nodes have that"
+        )
+    return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
+
+
+def network_of(
+    address: str | None,
+    listen: str | None,
+    tls: TLS | None,
+    secret: Secret | None,
+    insecure: bool,
+    require_encryption: bool,
+) -> Security | None:
+    """Return the security settings of a node's network, or None for a node without an address."""
+    _check_insecure(insecure)
+    if address is not None:
+        return security_for(address, tls, secret, insecure, listen=listen, require_encryption=require_encryption)
+    if tls is not None or secret is not None:
+        raise ValueError("tls= and secret= protect the network: give address= and peers= as well, or leave them out")
+    return None
+
+
+def warn_of_address(path: object, address: str | None) -> None:
+    """Warn a caller who seems to have passed an address, a remote location or SQLite's `:memory:` as the directory."""
+    if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
+        warn_caller(
+            f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
+            "always on disk. For a temporary one, give a tempfile.TemporaryDirectory(), or use replidict.testing"
+        )
+    elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
+        warn_caller(
+            "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
+        )
+    else:
+        warn_of_remote_directory(path)
+    if address is None and isinstance(path, str) and re.fullmatch(r"[^/\\]+:\d{2,5}", path) and not Path(path).exists():
+        text = f"{path} is taken for a directory, of a dict on this machine alone: for a cluster, give address= as well"
+        warn_caller(text)
+
+
+def founders_of(address: str | None, peers: Strings) -> list[str]:
+    """Return the addresses of all founding members, sorted. `peers` may include this node, so that the same list can be
+    used on all founders."""
+    if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
+        raise ValueError(
+            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']; a node that "
+            "has none founds a cluster of its own: leave peers= out, or give []"
+        )
+    listed = list(peers)
+    if address is None:
+        if listed:
+            raise ValueError("peers= needs address=: the host:port at which the peers reach this node")
+        return [NO_NETWORK]
+    own = checked_address(address, "address")
+    founders: list[str] = []
+    for peer in listed:
+        founder = checked_address(peer, "peers")
+        if any(is_same(founder, each) for each in founders):
+            raise ValueError(f"peers= contains {peer} twice")
+        if founder != own and is_same(founder, own):
+            raise ValueError(
+                f"peers= has this node as {peer}, and address= as {address}: write the same address in both, and on "
+                "every node"
+            )
+        founders.append(founder)
+    return sorted({own, *founders})
+
+
+def discover_of(discover: Any, address: str | None, joins_or_founds: bool) -> list[str] | None:
+    """Check `discover`, and return it as `NodeSettings.discover`. `joins_or_founds` says whether `join` or `peers` was
+    given."""
+    if discover is None:
+        return None
+    if joins_or_founds:
+        raise ValueError("discover= finds the other nodes by itself: leave out peers= and join=")
+    if address is None:
+        raise ValueError("discover= needs address=: the host:port at which the other nodes reach this one")
+    if callable(discover):
+        check_plain(discover, "ReplicatedDict", HAND_OVER)
+        check_takes(discover, "ReplicatedDict")
+        return []
+    if not (listed := sorted({checked_address(each, "discover") for each in discover_entries(discover)})):
+        raise ValueError(f"discover={brief(discover)}: must have at least one address, as 'host:port'")
+    return listed
+
+
+def discover_entries(given: object) -> list[Any]:
+    """Return the entries in the value of `discover`, or in the result of its function, without checking each. A str may
+    contain several, separated by commas."""
+    if isinstance(given, str):
+        given = [each.strip() for each in given.split(",") if each.strip()]
+    if isinstance(given, bytes) or not isinstance(given, Iterable):
+        raise ValueError(f"discover: {brief(given)} is not 'host:port' or a list of such addresses")
+    listed = list(islice(given, ADDRESSES_MAX + 1))
+    if len(listed) > ADDRESSES_MAX:
+        raise ValueError(f"discover: more than {ADDRESSES_MAX} addresses, which is the maximum")
+    return listed
+
+
+def voter_count_of(voter_count: object, discovers: bool) -> int:
+    """Check `voter_count`, and return it, or its default."""
+    if voter_count is None:
+        return VOTER_COUNT
+    if isinstance(voter_count, bool) or not isinstance(voter_count, int) or not 1 <= voter_count <= ADDRESSES_MAX:
+        raise ValueError(f"voter_count={brief(voter_count)}: must be a whole number from 1 to {ADDRESSES_MAX}")
+    if not discovers:
+        raise ValueError("voter_count= has no effect without discover=: give that as well, or leave it out")
+    return int(voter_count)
+
+
+def zone_of(zone: object) -> str | None:
+    """Check `zone`, and return it."""
+    if zone is None:
+        return None
+    if not isinstance(zone, str) or not 1 <= len(zone) <= ZONE_MAX or not zone.isprintable():
+        raise ValueError(f"zone={brief(zone)}: must be None, or a str of 1 to {ZONE_MAX} printable characters")
+    return str.__str__(zone)
+
+
+def member_to_join(
+    join: str | None, address: str | None, founders: list[str], voter: bool, discovers: bool
+) -> str | None:
+    """Return the address of the member to join, or None if `join` is not given."""
+    if not isinstance(voter, bool):
+        raise ValueError(f"voter={brief(voter)}: must be True or False")
+    if join is None:
+        if not voter and not discovers:
+            raise ValueError("voter=False is for a node that joins: give join=, the address of a member, as well")
+        return None
+    if address is None:
+        raise ValueError("join= needs address=: the host:port at which the members reach this node")
+    if len(founders) > 1:
+        raise ValueError("join= joins a running cluster, and peers= founds a new one: give one of them")
+    member = checked_address(join, "join")
+    if is_same(member, checked_address(address, "address")):
+        raise ValueError(f"join={join!r} is this node's own address: give that of a member of the cluster")
+    return member
+
+
+def seconds_of(value: Seconds, name: str) -> float:
+    """Check a timeout in seconds, and return it. Raises `ValueError` if it is invalid."""
+    value = as_seconds(value)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= SECONDS_MAX:
+        raise ValueError(f"{name}={brief(value)}: must be a number of seconds from 0 to {SECONDS_MAX}")
+    return value
+
+
+def encoded_key(key: object, options: Options) -> bytes:
+    """Encode a key. Raises `EncodingError` if it can't be a key or is too long."""
+    data = encode_key(key)
+    return data if len(data) <= options.max_key_bytes else _short_enough(data, options)
+
+
+def found_key(key: object, options: Options) -> bytes | None:
+    """Encode a key that is to be looked up (see `find_key`). Returns None if the dict can't contain an equal key.
+
+    Raises `EncodingError` if the key is too long or not hashable.
+    """
+    try:
+        data = find_key(key)
+    except TypeError:
+        return encoded_key(key, options)  # raises the usual error
+    return None if data is None else _short_enough(data, options)
+
+
+def _short_enough(data: bytes, options: Options) -> bytes:
+    if len(data) > options.max_key_bytes:
+        raise TooLarge(
+            f"a key of {len(data)} bytes, encoded, is longer than Options(max_key_bytes={options.max_key_bytes})"
+        )
+    return data
+
+
+MEASURED_EXCESS = 16 * 1024 * 1024
+"""A value that exceeds the limit by more bytes than this is not encoded in full, only to report its size."""
+
+
+def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
+    """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
+    most = options.max_value_bytes
+    try:
+        data = encode(value, most + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
+    except Oversized as error:
+        raise _too_large(f"at least {error.least_bytes}", most) from None
+    if len(data) > most and (size := len(without_label(data))) > most:
+        raise _too_large(str(size), most)
+    return data
+
+
+def _too_large(size: str, most: int) -> ValueTooLarge:
+    return ValueTooLarge(
+        f"a value of {size} bytes, encoded, is larger than Options(max_value_bytes={most}): split it, or store it "
+        "elsewhere"
+    )
+
+
+def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Options) -> list[tuple[bytes, bytes]]:
+    """Encode many keys and values. If one of them can't be encoded, the `EncodingError` names the key."""
+    listed = [(key, value) for key, value in pairs]
+    keys = [key for key, _ in listed]
+    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
+        with suppress(EncodingError, Oversized):  # the loop below raises it again, and names the key
+            data = encode_all(keys)
+            values = encode_all([value for _, value in listed], options.max_value_bytes)
+            longest = max(map(len, data), default=0)
+            largest = max(map(len, values), default=0)
+            if longest <= options.max_key_bytes and largest <= options.max_value_bytes:
+                return list(zip(data, values, strict=True))
+    encoded = []
+    for key, value in listed:
+        try:
+            encoded.append((encoded_key(key, options), encoded_value(value, codec, options)))
+        except EncodingError as error:
+            raise at_key(key, error) from error
+    return encoded
+
+
+def reworded(error: Exception, text: str) -> EncodingError:
+    """Return an `EncodingError` with this message, whose class still says if `error` was about a size limit."""
+    return type(error)(text) if isinstance(error, TooLarge) else EncodingError(text)
+
+
+def at_key(key: object, error: EncodingError) -> EncodingError:
+    """Return a new error whose message also names the key that caused it, for calls with many keys."""
+    return reworded(error, f"{brief(key)}: {error}")
+
+
+def keys_of(keys: Any, single: str = "delete") -> list[Any]:
+    """Return the keys of a call, as a list. Raises `TypeError` for a str or bytes, because each of its characters
+    would be treated as a key. `single` is the method for one key."""
+    if isinstance(keys, str | bytes | bytearray):
+        raise TypeError(f"{brief(keys)} is a single key, not several: write [{brief(keys)}], or use {single}()")
+    return list(keys)
+
+
+def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], encode: Callable[[Any], bytes]) -> None:
+    """Raise `TypeError` if `delete_many` was given (key, value) pairs from `scan` or `items` instead of keys. `absent`
+    lists the keys that it did not find. `stored` returns the encoded value of a key, or None.
+
+    A tuple can be a key, too. So call this only if none of the keys was present.
+    """
+    for pair in absent:
+        if type(pair) is not tuple or len(pair) != 2 or (data := stored(pair[0])) is None:
+            continue
+        try:
+            encoded = encode(pair[1])
+        except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
+            continue
+        if without_label(encoded) == without_label(data):
+            raise TypeError(
+                f"{brief(pair)} is a key with its value, as scan() and items() return them, so nothing was removed: "
+                "give delete_many() only the keys, [key for key, _ in pairs]"
+            )
+
+
+def number_of(value: object, name: str, what: str, below: int = 2**63) -> int:
+    """Check a revision, token or other whole number, and return it. Raises `ValueError` if it is invalid; `what`
+    describes a valid one in the message."""
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < below:
+        raise ValueError(f"{name}={brief(value)}: must be {what}")
+    return int(value)
+
+
+def in_commands(
+    encoded: list[tuple[bytes, bytes]], most: int, more: int, most_keys: float = math.inf
+) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
+    """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, and
+    `most_keys` the maximum `weight_of` its keys, but a larger entry gets a group of its own. Yields each group with its
+    size. `more` is the overhead of each entry in bytes, on top of its key and value."""
+    start = 0
+    size = sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
+    if size <= min(most, most_keys):  # no key weighs more than its bytes
+        yield encoded, size
+        return
+    size = 0
+    keys = 0
+    for end, (key, value) in enumerate(encoded):
+        length = len(key) + len(value) + more
+        weight = weight_of(key)
+        if end > start and (size + length > most or keys + weight > most_keys):
+            yield encoded[start:end], size
+            start = end
+            size = 0
+            keys = 0
+        size = size + length
+        keys = keys + weight
+    yield encoded[start:], size
+
+
+_CREDENTIALS = re.compile(r"""://\S*[?@]|\b(secret|token)["']?\s*[=:]""")
+
+
+def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning that points at the program's line, however deep the call is. Python prints that line, so one
+    that may have credentials is only named in the text."""
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back and is_library(frame):
+        frame = frame.f_back
+        level = level + 1
+    file = frame.f_code.co_filename
+    if _CREDENTIALS.search(linecache.getline(file, frame.f_lineno or 0)):
+        text = f"{text} ({file}, line {frame.f_lineno})"
+        level = 1
+    warnings.warn(text, category, stacklevel=level)
+
+
+def program_frame() -> FrameType:
+    """Return the innermost frame of the program."""
+    frame = sys._getframe()
+    while frame.f_back and is_library(frame):
+        frame = frame.f_back
+    return frame
+
+
+def is_called_by_program() -> bool:
+    """Whether the program has made the current call itself, and not through an adapter or the command."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERFACE):
+        frame = frame.f_back
+    return not is_library(frame)
+
+
+_INTERFACE = ("replidict.api.", "replidict.aio.", "replidict.calls.")
+
+
+def is_library(frame: FrameType) -> bool:
+    """Whether a frame belongs to this package, or to a part of the standard library through which it is called."""
+    return frame.f_globals.get("__name__", "").partition(".")[0] in ("replidict", "contextlib", "collections")
+
+
+class Warned(set[object]):
+    """The subjects that a dict and its views have warned of, and what they remember in order to warn."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reads_to_check = 10_000
+        """How many more reads are checked for lost changes (see `lost_changes`)."""
+        self.copies_to_check = 1_000
+        """How many of those may return a mutable value."""
+        self.changing_statements: dict[object, str] = {}
+        """The statements that have lost a change, each with its first key."""
+        self.updates: dict[object, tuple[object, int]] = {}
+        """The statements like `d[key] += 1` that are running, each with its key and the revision that it has read."""
+        self.bare_prefixes: set[str] = set()
+        """The first few prefixes of sub-dicts that have no separator at all."""
+
+    def once(self, subject: object, text: str) -> None:
+        """Warn, unless that has been done for this subject. If warnings are errors, every call raises."""
+        if subject not in self:
+            warn_caller(text)
+            self.add(subject)
+
+
+def warn_of_options(named: Mapping[str, Any]) -> None:
+    """Warn a caller of `update` whose keyword arguments look like options of `set`."""
+    options = [name for name in ("ttl", "lease", "fence", "timeout") if name in named]
+    if options:
+        names = ", ".join(map(repr, options))
+        given = ", ".join(f"{name}=..." for name in options)
+        warnings.warn(
+            f"update() stores {names} as a key, as dict does: if you mean the option, write set_many(items, {given}); "
+            f"if you mean the key, update({{{options[0]!r}: ...}})",
+            UserWarning,
+            stacklevel=3,
+        )
+
+
+def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the key-value pairs of an object that `dict.update` accepts as its first argument."""
+    if isinstance(other, Mapping):
+        return other.items()
+    if hasattr(other, "keys"):
+        return [(key, other[key]) for key in other.keys()]  # noqa: SIM118 -- what dict.update does
+    return [(key, value) for key, value in other]
+
+
+def ttl_of(value: Any) -> float:
+    """Check a time to live in seconds, and return it. Raises `ValueError` if it is invalid."""
+    value = as_seconds(value)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < inf:
+        raise ValueError(f"ttl={brief(value)}: must be a positive number of seconds")
+    return float(min(value, TTL_MAX))
+
+
+def text_of(value: object, name: str, least: int) -> str:
+    """Check that `value` is a str of `least` to `NAME_MAX` characters, without surrogates, and return it. Raises
+    `ValueError` if it is not."""
+    if (
+        not isinstance(value, str)
+        or not least <= len(value) <= NAME_MAX
+        or (not value.isascii() and any("\ud800" <= c <= "\udfff" for c in value))
+    ):
+        raise ValueError(f"{name}={brief(value)}: must be a str of {least} to {NAME_MAX} characters")
+    return str.__str__(value)  # a plain str, because an instance of a subclass can't be encoded
+
+
+# -- callable checks --------------------------------------------------------------------------------------------------
+#
+# Detects coroutine functions and generator functions, because calling one does not run its body.
+
+
+def is_coroutine_function(function: object) -> bool:
+    """Whether calling this object returns a coroutine."""
+    code = getattr(function, "__code__", None)  # for most functions, this is much faster than `inspect`
+    if code is not None:
+        return bool(code.co_flags & inspect.CO_COROUTINE)
+    return any(map(inspect.iscoroutinefunction, (function, getattr(function, "__call__", None))))  # noqa: B004
+
+
+def check_runs(function: object, caller: str) -> None:
+    """Raise `ValueError` for an object that can't be called, and `TypeError` for a generator function."""
+    if not callable(function):
+        raise ValueError(f"{caller}() needs a function, not {brief(function)}")
+    code = getattr(function, "__code__", None)
+    if code is not None and not code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        return
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{caller}() calls a function, but calling this generator function would not run its body")
+
+
+def check_plain(function: object, caller: str, instead: str) -> None:
+    """Like `check_runs`, but also raise `TypeError` for a coroutine function. The error message ends with
+    `instead`, which says what to do."""
+    check_runs(function, caller)
+    if is_coroutine_function(function):
+        raise TypeError(f"{caller}() calls a plain function, but this is a coroutine function: {instead}")
+
+
+def check_takes(function: Callable[..., object], caller: str, *arguments: str) -> None:
+    """Raise `TypeError` if a function can't be called with these arguments. Without this check, the call would fail
+    later, and the error would only be logged."""
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        return  # some builtins have no signature
+    try:
+        signature.bind(*arguments)
+    except TypeError as error:
+        given = ", ".join(arguments) or "no arguments"
+        raise TypeError(
+            f"{caller}() will call {brief(function)} with {given}, which it does not take: {error}"
+        ) from None
+
+
+def check_iterates_nothing(result: object, caller: str) -> None:
+    """Raise `TypeError` if a function has returned a generator. Nothing would run that generator."""
+    if type(result) is GeneratorType:
+        result.close()
+        raise TypeError(f"{caller}() got a generator from its function, which has not run: call it in a `for` loop")
+
+
+def check_has_run(result: object, caller: str, instead: str) -> None:
+    """Raise `TypeError` if a plain function, for instance a lambda, has returned a coroutine. Nothing would run that
+    coroutine."""
+    if type(result) is CoroutineType:
+        result.close()
+        raise TypeError(f"{caller}() got a coroutine from its function, which has not run: {instead}")
+
+
+HAND_OVER = "give it a plain function, which may hand a coroutine to its loop with asyncio.run_coroutine_threadsafe"
+"""For error messages: what to do instead of passing a coroutine function."""

@@ -1,0 +1,70 @@
+"""Plain reads on an event loop that need the node: refused, unless `AsyncDict.read` can await the answer."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from replidict.calls.remote_read_set import Answers, Unanswered
+from replidict.calls.token_answers import check_query
+from replidict.errors import ReadTimeout, ReplidictError, brief
+from replidict.fsm.values.codec import decode_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.waiting import Returned, Steps, Waiter
+from replidict.messages import queries
+from replidict.messages.effects import Answer
+
+
+class _Reading(threading.local):
+    """While this thread runs the function of a `read`, the copy that it belongs to and the answers so far."""
+
+    current: tuple[DictCopy, Answers] | None = None
+
+
+_reading = _Reading()
+
+
+def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | None = None) -> Answer:
+    """The `Asker` of an `AsyncDict`."""
+    if copy.access is not None:
+        check_query(copy.access, query)
+    if (current := _reading.current) is not None and current[0] is copy:
+        return current[1].ask(query)
+    if isinstance(query, queries.Find) and query.keys:
+        what = f"the key {brief(decode_key(query.keys[0]))} is not copied"
+        instead = "`await a.get(key)`, `await a.read(function)` or, for a transaction, `await a.transact(function)`"
+    elif isinstance(query, queries.Find | queries.Pairs | queries.Count):
+        what = "not all of these keys are copied"
+        instead = (
+            "`await a.read(a.scan, prefix)`, `await a.read(len, a)`, `await a.snapshot()` or, for a transaction, "
+            "`await a.transact(function)`"
+        )
+    else:
+        what = "this process has no copy of the locks, queues and streams"
+        instead = "`await a.read(function)`, as in `await a.read(jobs.counts)` or `await a.read(a.leader, name)`"
+    raise ReplidictError(f"{what}, and asking the node would block the event loop: use {instead}, or change copy=")
+
+
+def reading(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
+    """Call a function. Each time that it needs the node, wait for the answer and call the function again."""
+    copy = waiter.copy
+    answers = Answers()
+    deadline = copy.clock() + seconds
+    left = seconds
+    yield from waiter.until_readable(seconds)
+    while True:
+        outer = _reading.current
+        _reading.current = (copy, answers)
+        try:
+            return function()
+        except Unanswered:
+            pass
+        finally:
+            _reading.current = outer
+        if left < 0:
+            raise ReadTimeout(
+                f"the function of read() still needed the node after {seconds:g} s. It runs again after each answer, "
+                "so it must make the same few reads each time: for many keys, use get_many()"
+            )
+        yield from answers.fetch(waiter, left, is_late=False)
+        left = deadline - copy.clock()

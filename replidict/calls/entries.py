@@ -1,0 +1,120 @@
+"""Reads the entries of streams and the jobs of queues, from a copy that has them."""
+
+from __future__ import annotations
+
+import copy as copying
+import heapq
+from typing import get_args
+
+from replidict.errors import ReplidictError, brief
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import JobRecord, JobState, OtherEntries, Series, key_of, number_in
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import PAUSES, count_entries, pairs_in_order
+from replidict.runtime.gil import pause
+from replidict.runtime.threads import in_node_thread
+
+STATES: tuple[JobState, ...] = get_args(JobState)
+
+
+def entries_of(copy: DictCopy, prefix: str, after: int = 0, limit: int | None = None) -> list[tuple[int, str, Item]]:
+    """Return the number, key and item of each entry whose number is greater than `after`, in order."""
+    found: list[tuple[int, str, Item]] = []
+    last = key_of(prefix, after)
+    while limit is None or len(found) < limit:
+        page = pairs_in_order(copy.machine, prefix, last, None if limit is None else limit - len(found))[1]
+        found += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
+        if limit is None or not page:
+            break
+        last = page[-1][0]
+    return found
+
+
+def length_of(copy: DictCopy, prefix: str) -> int:
+    """Return the number of entries with this prefix."""
+    return count_entries(copy.machine, prefix)
+
+
+def series_of(copy: DictCopy, prefix: str) -> Series | None:
+    """Return the numbering of the stream or queue with this prefix, or None if there is none."""
+    return copy.machine.coordination.queues.series.get(prefix)
+
+
+def last_of(copy: DictCopy, prefix: str) -> int:
+    """Return the number of the newest entry, or 0 if there is none. Imported entries count even before `adopting` has
+    turned them into a stream."""
+    series = series_of(copy, prefix)
+    return max((number for number, _, _ in entries_of(copy, prefix)), default=0) if series is None else series.last
+
+
+def check_kind(copy: DictCopy, prefix: str, jobs: bool) -> None:
+    """Raise `ReplidictError` if `jobs` is True and the prefix belongs to a stream, or vice versa."""
+    try:
+        copy.machine.coordination.queues.check_kind(prefix, jobs)
+    except OtherEntries as error:
+        raise ReplidictError(str(error)) from None
+
+
+def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
+    """Return how many jobs of a queue are in each of the `STATES`. Imported entries count as waiting even before
+    `adopting` has turned them into a queue."""
+    machine = copy.machine
+    for _ in range(PAUSES):
+        settled = machine.settled
+        index = machine.coordination.queues.indexes.get(prefix)
+        if index is None:
+            check_kind(copy, prefix, jobs=True)
+            return length_of(copy, prefix), 0, 0, 0
+        counts = index.counts()
+        if (counts == index.counts() and settled == machine.revision) or in_node_thread():
+            break
+        pause()  # an entry is being applied
+    return counts
+
+
+def check_state(state: object) -> None:
+    """Raise `ValueError` unless this is the state of a job, or None."""
+    if state is not None and state not in STATES:
+        raise ValueError(f"state={brief(state)}: must be one of {', '.join(map(repr, STATES))}, or None for all")
+
+
+def jobs_of(
+    copy: DictCopy, prefix: str, state: JobState | None, after: int = 0, limit: int | None = None
+) -> list[tuple[JobRecord, Item]]:
+    """Return the jobs in this state whose number is greater than `after`, in order, each with the item of its key."""
+    check_state(state)
+    check_kind(copy, prefix, jobs=True)
+    found: list[tuple[JobRecord, Item]] = []
+    size = limit
+    while limit is None or len(found) < limit:
+        numbers = _candidates(copy, prefix, state, after, size)
+        for number in numbers:
+            pair = _job(copy, prefix, number)
+            if pair is not None and state in (None, pair[0].state):
+                found.append(pair)
+        if size is None or len(numbers) < size:
+            break
+        after = numbers[-1]
+        size = 2 * size
+    return found[:limit]
+
+
+def _candidates(copy: DictCopy, prefix: str, state: JobState | None, after: int, limit: int | None) -> list[int]:
+    """Return the first numbers after `after` whose jobs may be in this state."""
+    if state is None or state == "waiting":
+        return [number for number, _, _ in entries_of(copy, prefix, after, limit)]
+    index = copy.machine.coordination.queues.indexes.get(prefix)
+    later = [] if index is None else [number for number in getattr(index, state).copy() if number > after]
+    return sorted(later) if limit is None else heapq.nsmallest(limit, later)
+
+
+def _job(copy: DictCopy, prefix: str, number: int) -> tuple[JobRecord, Item] | None:
+    """Return a copy of a job's record, and the item of its key, or None if there is no such job."""
+    queues = copy.machine.coordination.queues
+    item = copy.machine.find(key_of(prefix, number))
+    if item is None:
+        return None
+    job = queues.jobs.get(item.position)
+    if job is None:
+        return None if prefix in queues.series else (JobRecord(prefix, number, 0), item)
+    return copying.copy(job), item

@@ -1,0 +1,81 @@
+"""Turns the exception that ended an attempt into the text that is stored with the job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from replidict.errors import ReplidictError
+from replidict.fsm.queues import ERROR_MAX
+
+SHOWN_MAX = 8
+"""How many exceptions a text names."""
+
+VISITED_MAX = 1000
+"""How many members of groups and causes are looked at."""
+
+
+def error_text(reason: str | BaseException, unrelated: BaseException | None = None) -> str:
+    """Return the text for a reason, or for an exception with its causes and the members of its groups.
+
+    `unrelated` is an exception that was already being handled when the job was taken, and so is not a cause.
+    """
+    if isinstance(reason, str):
+        return _cut(reason, ERROR_MAX)
+    parts: dict[str, str] = {}  # each text, with the words that lead to it
+    for link, error in islice(_related(reason, unrelated), VISITED_MAX):
+        parts.setdefault(_describe(error), link if parts else "")
+    shown = [link + text for text, link in parts.items()]
+    if len(shown) > SHOWN_MAX:
+        shown[SHOWN_MAX - 1 : -1] = ["; ..."]  # the last is often the root cause
+    # The longest are cut first, so that one long message doesn't hide the others.
+    room = ERROR_MAX
+    for done, at in enumerate(sorted(range(len(shown)), key=lambda at: len(shown[at]))):
+        shown[at] = _cut(shown[at], room // (len(shown) - done))
+        room -= len(shown[at])
+    return "".join(shown)
+
+
+def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[tuple[str, BaseException]]:
+    """Yield an exception and those behind it, each with the words that lead to it. The members of a group come before
+    the group, whose own message rarely says much."""
+    stack = [("", error, False)]
+    seen = {id(error)}
+    while stack:
+        link, error, is_opened = stack.pop()
+        if isinstance(error, BaseExceptionGroup) and not is_opened:
+            stack.append(("; in ", error, True))
+            behind = [("; " if at else link, each) for at, each in enumerate(error.exceptions[: VISITED_MAX // 2])]
+        else:
+            yield link, error
+            behind = _causes(error, unrelated)
+        for link, each in reversed(behind):
+            if id(each) not in seen:
+                seen.add(id(each))
+                stack.append((link, each, False))
+
+
+def _causes(error: BaseException, unrelated: BaseException | None) -> list[tuple[str, BaseException]]:
+    """Return the cause that a traceback would show, if it explains anything."""
+    if error.__suppress_context__:
+        # This package's errors quote their cause.
+        link = "; caused by "
+        cause = None if isinstance(error, ReplidictError) else error.__cause__
+    else:
+        link = "; while handling "
+        cause = error.__context__
+    # Every timeout of asyncio is caused by a `CancelledError`, which is not an `Exception`.
+    return [(link, cause)] if isinstance(cause, Exception) and cause is not unrelated else []
+
+
+def _describe(error: BaseException) -> str:
+    try:
+        message = error.message if isinstance(error, BaseExceptionGroup) else str(error)
+    except Exception:  # noqa: BLE001 -- the job must be given back, whatever the program's exception does
+        message = ""
+    return _cut(f"{type(error).__name__}: {message}" if message else type(error).__name__, ERROR_MAX)
+
+
+def _cut(text: str, length: int) -> str:
+    text = text[: length + 1].encode(errors="backslashreplace").decode()
+    return text if len(text) <= length else text[: length - 3] + "..."

@@ -1,0 +1,447 @@
+"""`Keyspace`: the keys of a dict or a sub-dict. No other module adds or strips the prefix of a sub-dict.
+
+A *full key* is a key as the state machine stores it, with the prefix. All other keys here are the caller's.
+
+If the copy lacks what is to be read, a method gets it from the node: with `ask` or, if it is a generator, by waiting.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from functools import partial
+from operator import attrgetter, itemgetter
+from typing import Any, Protocol, Self
+
+from replidict.calls.answers import answer_to, asking, before_write, last_item
+from replidict.calls.arguments import Warned, encoded_key, found_key, is_called_by_program, program_frame
+from replidict.errors import EncodingError, ReplidictError, brief
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.key_map import by_actual_keys
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.transactions import conflicts, summary
+from replidict.fsm.values.codec import CACHETOOLS_KEY, decode_key
+from replidict.fsm.values.equality import canonical_key, canonical_keys, find_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import (
+    count_keys,
+    find_together,
+    items_under,
+    keys_containing,
+    keys_in_order,
+    pairs_in_order,
+    with_deadline,
+    with_deadlines,
+)
+from replidict.local_copy.waiting import Steps, Waiter, run
+from replidict.messages.effects import Answer
+from replidict.messages.queries import Count, Expected, Find, Last, Pairs, Query, pack_text
+from replidict.options import Options
+
+
+class Asker(Protocol):
+    """Gets the answer to a query from the node of a partial copy, or raises an error if the caller can't wait."""
+
+    def __call__(self, query: Query, seconds: float | None = None) -> Answer:
+        """`seconds` defaults to the dict's timeout."""
+
+
+class Keyspace:
+    """All keys of a dict or, with a prefix, only the str keys that begin with it."""
+
+    def __init__(
+        self, copy: DictCopy, options: Options, prefix: str = "", warned: Warned | None = None, ask: Asker | None = None
+    ) -> None:
+        """By default, `ask` blocks the calling thread."""
+        self._copy = copy
+        self.machine = copy.machine
+        self.options = options
+        self.prefix = prefix
+        self._ask = ask
+        self.warned = Warned() if warned is None else warned
+        self.map = SubMap(copy.machine, prefix, self.warned) if prefix else copy.machine
+        """The items that are in memory, by the caller's keys."""
+
+    def sub(self, prefix: str) -> Keyspace:
+        """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
+        if not isinstance(prefix, str) or not prefix:
+            raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
+        return Keyspace(self._copy, self.options, self.full_prefix(prefix), self.warned, self._ask)
+
+    @property
+    def whole(self) -> Keyspace:
+        """The keyspace of the whole dict."""
+        return Keyspace(self._copy, self.options, "", self.warned, self._ask) if self.prefix else self
+
+    def asking_with(self, ask: Asker) -> Keyspace:
+        """Return the same keyspace with another way to ask the node."""
+        return Keyspace(self._copy, self.options, self.prefix, self.warned, ask)
+
+    def ask(self, query: Query, seconds: float | None = None) -> Answer:
+        """Return the answer to a query: from the copy if it has all keys, and otherwise from the node."""
+        copy = self._copy
+        copy.await_copy(seconds)
+        if copy.prefixes is None:
+            return answer_to(copy, query)
+        if self._ask is not None:
+            return self._ask(query, seconds)
+        return run(copy, Waiter.ask, query, copy.timeout if seconds is None else seconds)
+
+    def full_prefix(self, prefix: str) -> str:
+        """Convert a prefix of the caller's keys to a prefix of full keys."""
+        return self.prefix + prefix
+
+    def full_key(self, key: Any) -> Any:
+        """Return the full key. Raises `EncodingError` if this is a sub-dict and the key is not a str."""
+        if not self.prefix:
+            return key
+        if not isinstance(key, str):
+            raise EncodingError(
+                f"{brief(key)} can't be a key under {brief(self.prefix)}, where all keys are str: {_to_str(key)}"
+            )
+        return self.prefix + key
+
+    def full_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterable[tuple[Any, Any]]:
+        """Return pairs of keys and values with their full keys."""
+        return [(self.full_key(key), value) for key, value in pairs] if self.prefix else pairs
+
+    def own_part(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Return the part of a mapping with full keys that belongs to this keyspace, by the caller's keys."""
+        prefix = self.prefix
+        if not prefix:
+            return items
+        return {key[len(prefix) :]: item for key, item in items.items() if type(key) is str and key.startswith(prefix)}
+
+    def encode(self, key: object) -> bytes:
+        """Encode a key that is to be stored. Raises `EncodingError` if it can't be a key or is too long."""
+        return encoded_key(self.full_key(key) if self.prefix else key, self.options)
+
+    def encode_lookup(self, key: object) -> bytes | None:
+        """Encode a key for an operation that adds no new key. As in a `dict`, such an operation also finds an equal key
+        of another type, for instance 1 when the caller passes 1.0.
+
+        Returns None if this keyspace can't contain an equal key. Raises `EncodingError` if the key is too long or not
+        hashable.
+        """
+        if not self.prefix:
+            return found_key(key, self.options)
+        if isinstance(key, str):
+            return found_key(self.prefix + key, self.options)
+        found_key(key, self.options)  # raises the same errors as for the whole dict
+        warn_of_key(self.warned, self.prefix, key)
+        return None
+
+    def peek(self, key: Hashable) -> bytes | None:
+        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable. For
+        a key that is not copied, the value may be outdated or unknown."""
+        if not self._copy.is_readable:
+            return None
+        if (item := self.map.find(key)) is not None:
+            return item.value
+        return None if (query := self.query_for(key)) is None else self._copy.last_read(query.keys[0])
+
+    def decode(self, encoded: bytes) -> Any:
+        """Decode a full key of this keyspace, and return it without the prefix."""
+        key: Any = decode_key(encoded)
+        return key[len(self.prefix) :] if self.prefix else key
+
+    def check_access(self, touch: Touch) -> None:
+        """Raise `AccessDenied` if this process has a token that doesn't allow this, which names a full key."""
+        self._copy.check_access(touch)
+
+    def warn_if_unreadable(self, full_prefix: str) -> None:
+        """Warn once of a listing or a watch that can only be empty, because of this process's token."""
+        if (access := self._copy.access) is not None and (text := access.listing_warning(full_prefix)):
+            self.warned.once(("unreadable", full_prefix), text)
+
+    def lists(self, full_prefix: str) -> bool:
+        """Whether a listing can use the copy. Warns if the token may read none of these keys."""
+        copy = self._copy
+        if copy.prefixes is None:
+            return True
+        if copy.is_loading and (self._ask is None or copy.copies(full_prefix)):
+            copy.await_copy()  # it is not known yet what a token may read
+        if copy.copies(full_prefix):
+            return True
+        self.warn_if_unreadable(full_prefix)
+        return copy.lists(full_prefix)
+
+    def query_for(self, key: object) -> Find | None:
+        """Return the query for a key that is not copied. Returns None if `map` knows whether the key exists."""
+        if self._copy.prefixes is None or (self.prefix and not isinstance(key, str)):
+            return None
+        full_key = self.full_key(key)
+        encoded = None if self._copy.copies(full_key) else find_key(full_key)
+        return None if encoded is None else Find([encoded])
+
+    def fetch(self, key: object) -> Item | None:
+        """Return the item of a key that `map` lacks, or None if it doesn't exist."""
+        query = self.query_for(key)
+        return None if query is None else next(iter(self.ask(query).rows), None)
+
+    def find(self, key: object) -> Item | None:
+        """Return the item of a key, or None."""
+        return self.map.find(key) or self.fetch(key)
+
+    def finding(self, waiter: Waiter, encoded: list[bytes], seconds: float) -> Steps[Mapping[Hashable, Item]]:
+        """Look up encoded full keys for a write. The result has those that exist, by their canonical keys."""
+        if self._copy.prefixes is None or all(map(self._copy.copies, canonical_keys(encoded))):
+            return self.machine.readable
+        rows = (yield from before_write(waiter, Find(encoded), seconds)).rows
+        return {canonical_key(row.key): row for row in rows}
+
+    def finding_many(
+        self, waiter: Waiter, keys: list[Any], seconds: float, linearizable: bool
+    ) -> Steps[dict[Any, Item]]:
+        """Return the items of those keys that exist, at one revision. Unless all are copied, that is one query."""
+        yield from waiter.before_read(seconds, linearizable)
+        full = {}
+        for key in keys:
+            if self.prefix and not isinstance(key, str):
+                warn_of_key(self.warned, self.prefix, key)
+            else:
+                full[key] = self.full_key(key)
+        if all(map(self._copy.copies, full.values())):
+            if linearizable:
+                yield from waiter.read_barrier(seconds)
+            items = find_together(self.machine, [*full.values()])
+            return {key: item for key, item in zip(full, items, strict=True) if item is not None}
+        encoded = {key: data for key, full_key in full.items() if (data := find_key(full_key)) is not None}
+        # The node would drop the connection if the query didn't fit into a message.
+        if (size := sum(map(len, encoded.values()))) > (most := self.options.max_frame_bytes // 2):
+            raise ValueError(f"these keys have {size:,} bytes, and one request may have {most:,}: read fewer at a time")
+        answer = yield from asking(waiter, Find([*encoded.values()]), seconds, linearizable)
+        rows = {canonical_key(row.key): row for row in answer.rows}
+        return {key: rows[at] for key, at in zip(encoded, canonical_keys(encoded.values()), strict=True) if at in rows}
+
+    def finding_last(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
+        """Find the item that was inserted last, for a write."""
+        if self._copy.copies(self.prefix):
+            return last_item(self.machine, self.prefix)
+        return next(iter((yield from before_write(waiter, Last(pack_text(self.prefix)), seconds)).rows), None)
+
+    def finding_all(self, waiter: Waiter, seconds: float) -> Steps[Mapping[Hashable, Item]]:
+        """Find all items in insertion order, for a write. Their values may be empty."""
+        if self._copy.copies(self.prefix):
+            return self.map.copy()
+        return self.items_in((yield from before_write(waiter, self.query_for_all(values=False), seconds)))
+
+    def count(self) -> int:
+        """Return the number of keys."""
+        if self.lists(self.prefix):
+            return self.map.count()
+        return self.ask(Find([]) if self._copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
+
+    def copied_keys_containing(self, text: str) -> list[str]:
+        """Return the copied keys whose full key contains a rare text."""
+        return [key.removeprefix(self.prefix) for key in keys_containing(self.machine, self.prefix, text)]
+
+    def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
+        """Return all items as they were at one moment, in insertion order. Without `values`, these may be empty."""
+        return self.map.copy() if self.lists(self.prefix) else self.fetch_all(values=values)[1]
+
+    def fetch_all(self, *, values: bool = True) -> tuple[int, Mapping[Hashable, Item]]:
+        """Like `items`, but always ask, and also return the revision."""
+        answer = self.ask(self.query_for_all(values=values))
+        return answer.revision, self.items_in(answer)
+
+    def query_for_all(self, *, values: bool = True) -> Pairs:
+        """Return the query for all keys."""
+        return Pairs(pack_text(self.prefix) if self.prefix else None, values=values)
+
+    def items_in(self, answer: Answer) -> Mapping[Hashable, Item]:
+        """Return the items of an answer, in insertion order."""
+        rows = sorted(answer.rows, key=attrgetter("position"))
+        keys = canonical_keys(row.key for row in rows)
+        return self.own_part(by_actual_keys(dict(zip(keys, rows, strict=True)), tuple not in map(type, keys)))
+
+    def pairs(
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True
+    ) -> tuple[int, list[tuple[str, Item]]]:
+        """Return a revision and a sorted page of pairs, as `pairs_in_order` does. `values` is as for `items`."""
+        full_prefix = self.full_prefix(prefix)
+        if self.lists(full_prefix):
+            return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
+        behind = None if after is None else pack_text(self.prefix + after)
+        most = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
+        answer = self.ask(Pairs(pack_text(full_prefix), behind, most, bool(reverse), values))
+        pairs: list[tuple[str, Item]] = [(self.decode(row.key), row) for row in answer.rows]
+        return answer.revision, sorted(pairs, key=itemgetter(0), reverse=bool(reverse))
+
+    def pairs_with_deadlines(
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool
+    ) -> list[tuple[str, Item, int | None]]:
+        """Return the page that `pairs` does, with the time on the cluster's clock at which each key expires."""
+        page = partial(self.pairs, prefix, after, limit, reverse)
+        if self._copy.prefixes is None:
+            return with_deadlines(self.machine, self.map.find, lambda: page()[1])
+        return [(key, item, self._copy.deadline_of(item)) for key, item in page()[1]]
+
+    def with_deadline(self, key: object) -> tuple[Item | None, int | None]:
+        """Return the item of a key and the time at which it expires, as `key_ranges.with_deadline` does."""
+        if self._copy.prefixes is None:
+            return with_deadline(self.machine, self.map.find, key)
+        item = self.find(key)
+        return item, None if item is None else self._copy.deadline_of(item)
+
+    def snapshot(
+        self, full_keys: Iterable[Hashable] | None, full_prefix: str | None
+    ) -> Collection[tuple[Hashable, Item]]:
+        """Return the items of these full keys, or at least those with this prefix, or else all. Only the copy's thread
+        may call this, between two steps. Any thread may read the result later."""
+        if full_keys is None and full_prefix and self._copy.prefixes is None:
+            full_keys = self.machine.few_under(full_prefix)
+        if full_keys is None:
+            return self.machine.pairs()
+        items = self.machine.items
+        return [(key, items[key]) for key in full_keys if key in items]
+
+    def conflicts(self, waiter: Waiter, transaction: cmd.Transact, seconds: float) -> Steps[list[bytes] | None]:
+        """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
+        if self._copy.prefixes is not None:
+            ranges = transaction.ranges if isinstance(transaction, cmd.TransactUnder) else []
+            query = Find([], Expected(transaction.checks, transaction.whole, ranges))
+            return (yield from before_write(waiter, query, seconds)).changed
+        changed = conflicts(transaction, self.machine.readable, self.machine.settled)
+        if changed is None and isinstance(transaction, cmd.TransactUnder):
+            same = all(self.has_summary(keys, (count, newest)) for keys, count, newest in transaction.ranges)
+            return None if same else []
+        return changed
+
+    def has_summary(self, full_keys: KeyRange, expected: tuple[int, int]) -> bool:
+        """Whether a range has this `transactions.summary`. Reads at most one key more than it expects."""
+        # In descending order, a page starts before its bound, as a range ends before it.
+        page = pairs_in_order(self.machine, full_keys.prefix, full_keys.behind, expected[0] + 1, reverse=True)[1]
+        return summary([item for key, item in page if key >= full_keys.first]) == expected
+
+    def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
+        """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
+        if not self.lists(self.prefix + prefix):
+            return [key for key, _ in self.pairs(prefix, after, limit, values=False)[1]]
+        behind = None if after is None else self.prefix + after
+        found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]
+        return [key[len(self.prefix) :] for key in found] if self.prefix else found
+
+
+def _pairs_under(
+    machine: StateMachine, under: str, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+) -> tuple[int, list[tuple[str, Item]]]:
+    revision, pairs = pairs_in_order(machine, under + prefix, None if after is None else under + after, limit, reverse)
+    return revision, [(key[len(under) :], item) for key, item in pairs] if under else pairs
+
+
+class SubMap:
+    """A view of the str keys that begin with a prefix, with the prefix removed. It has the part of `KeyMap`'s interface
+    that readers need."""
+
+    def __init__(self, machine: StateMachine, prefix: str, warned: Warned) -> None:
+        self._machine = machine
+        self._prefix = prefix
+        self._warned = warned
+
+    @property
+    def readable(self) -> Self:
+        """The object on which readers use `[]`, `get` and `in`, as in `KeyMap`."""
+        return self
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item under a key."""
+        if isinstance(key, str):
+            return self._machine.find(self._prefix + key)
+        warn_of_key(self._warned, self._prefix, key)
+        return None
+
+    get = find
+
+    def __getitem__(self, key: Hashable) -> Item:
+        item = self.find(key)
+        if item is None:
+            raise KeyError(key)
+        return item
+
+    def __contains__(self, key: str) -> bool:
+        return self.find(key) is not None
+
+    def copy(self) -> Mapping[Hashable, Item]:
+        """Return all pairs as they were at one moment, in insertion order."""
+        return items_under(self._machine, self._prefix)
+
+    def count(self) -> int:
+        """The number of keys."""
+        return count_keys(self._machine, self._prefix)
+
+
+def warn_of_key(warned: Warned, prefix: str, key: object) -> None:
+    """Warn a caller who looks up a key that is not a str in a sub-dict. If the key is not even hashable, raise
+    `TypeError`, as a dict does."""
+    hash(key)
+    warned.once(
+        ("key", prefix, type(key)),
+        f"all keys under {brief(prefix)} are str, so the {type(key).__name__} {brief(key)} is never found: "
+        f"{_to_str(key)}",
+    )
+
+
+def _to_str(key: object) -> str:
+    """Say what to do about a key that is not a str. The program may not have made it itself."""
+    if isinstance(key, bytes):
+        return "decode it. shelve.Shelf always uses bytes, so give it the whole dict instead of a sub-dict"
+    advice = "convert it, for instance with str(key)"
+    return f"{advice}. With cachetools, {CACHETOOLS_KEY}" if isinstance(key, tuple) else advice
+
+
+BARE_PREFIXES_MAX = 100
+"""How many prefixes without any separator a dict remembers, to notice if one begins with another."""
+
+
+def warn_of_missing_separator(keyspace: Keyspace) -> None:
+    """Warn a program whose new sub-dict probably covers more keys than it means to.
+
+    | Prefix                      | Warning                                             |
+    |-----------------------------|-----------------------------------------------------|
+    | `cart/`, `cart:1:`, `tmp_`  | never: it ends with a separator                     |
+    | `cart/1`, `cart:ann`, `u1`  | always: it ends with an id                          |
+    | `user`                      | if the program also has `users`, or the other way   |
+    """
+    prefix = keyspace.prefix
+    if not prefix[-1].isalnum() or not is_called_by_program():
+        return
+    longer = f"{prefix}2"
+    if prefix.isalpha():
+        known = keyspace.warned.bare_prefixes
+        related = [each for each in known.copy() - {prefix} if each.startswith(prefix) or prefix.startswith(each)]
+        if len(known) < BARE_PREFIXES_MAX:
+            known.add(prefix)
+        if not related:
+            return
+        prefix, longer = sorted([prefix, min(related)])
+    frame = program_frame()
+    keyspace.warned.once(
+        ("separator", frame.f_code, frame.f_lineno),
+        f"the prefix {brief(prefix)} doesn't end with a separator, so its sub-dict also has the keys under "
+        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}",
+    )
+
+
+def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:
+    """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
+    does not watch all keys. There is no warning if the argument matches an existing key."""
+    if isinstance(key, str) and key.endswith(("*", "/")) and _lacks(partial(keyspace.find, key)):
+        text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
+        warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
+    elif key is None and not keyspace.prefix and _lacks(partial(keyspace.find, None)):
+        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
+    elif isinstance(prefix, str) and prefix.endswith("*") and _lacks(partial(keyspace.keys, prefix, None, 1)):
+        text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
+        warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
+
+
+def _lacks(read: Callable[[], object]) -> bool:
+    """Whether a read finds nothing. One that can't be made now is not worth an error."""
+    try:
+        return not read()
+    except ReplidictError:
+        return False

@@ -1,0 +1,255 @@
+"""Warns of a statement that changes a value which it has only just read, such as `d["a"]["b"] = 1`.
+
+That value is a copy, so the change is lost. Values are plain objects that can't notice this. Instead, a read looks at
+the bytecode that follows it in its caller. Unlike the source, that also exists in an interactive session.
+
+Rules:
+
+1. Only the first reads of a dict are checked, so that a service that has run for a while pays nothing.
+2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
+   that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
+3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
+   is unchanged. If that fails, it warns, and then overwrites the key as it always has.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import dis
+import inspect
+import sys
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator, Mapping
+from decimal import Decimal
+from functools import lru_cache
+from itertools import islice
+from operator import attrgetter
+from types import CodeType, FrameType, MemberDescriptorType
+from typing import Any, Literal, NamedTuple
+from uuid import UUID
+
+from replidict.calls.arguments import Warned, is_library, warn_caller
+from replidict.errors import LostChangeWarning, brief
+
+IMMUTABLE = frozenset(
+    {type(None), bool, int, float, str, bytes, frozenset, Decimal, UUID, dt.datetime, dt.date, dt.time, dt.timedelta}
+)
+
+CONTAINERS = (list, dict, set, bytearray, deque)
+
+MUTATORS = frozenset({
+    "add", "append", "appendleft", "clear", "difference_update", "discard", "extend", "extendleft", "insert",
+    "intersection_update", "remove", "reverse", "rotate", "sort", "symmetric_difference_update", "update",
+})  # fmt: skip
+"""The methods of `CONTAINERS` that do nothing but change them."""
+
+MUTATORS_WITH_RESULT = frozenset({"pop", "popitem", "popleft", "setdefault"})
+"""The methods that change a container, but may be called for their result."""
+
+
+def is_checked(warned: Warned, value: object) -> bool:
+    """Count a read, and return whether its value is to be checked (rule 1)."""
+    warned.reads_to_check -= 1
+    if type(value) in IMMUTABLE:
+        return False
+    warned.copies_to_check -= 1
+    if warned.copies_to_check <= 0:
+        warned.reads_to_check = 0
+    return True
+
+
+def check_read(warned: Warned, key: object, value: Any) -> None:
+    """Warn if the statement that is reading this value changes it, as long as the dict's reads are checked."""
+    if warned.reads_to_check > 0 and is_checked(warned, value):
+        warn_if_changed(warned, key, value, "d")
+
+
+def note_update(warned: Warned, frame: FrameType | None, key: object, revision: int) -> None:
+    """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1` (rule 3)."""
+    if frame is not None and _is_augmented(frame.f_code, frame.f_lasti):
+        warned.updates[id(frame), frame.f_lineno] = key, revision
+
+
+def revision_read(warned: Warned, frame: FrameType | None, key: object) -> int | None:
+    """Return the revision on which this frame's assignment to a key is based, or None if it has not just read it."""
+    if warned.reads_to_check <= 0:
+        warned.updates.clear()  # a statement that has raised an error leaves its entry, and no read replaces that now
+    if frame is None:
+        return None
+    read_key, revision = warned.updates.pop((id(frame), frame.f_lineno), (None, None))
+    return revision if read_key is key else None
+
+
+def warn_of_lost_update(key: object) -> None:
+    """Warn of an assignment that is about to overwrite a change that it has not seen (rule 3)."""
+    shown = brief(key)
+    warn_caller(
+        f"another thread or process has changed {shown} since this statement read it, and that change is lost. For a "
+        f"number, write d.increment({shown}). Otherwise make the change in d.transact(function)",
+        LostChangeWarning,
+    )
+
+
+def warn_if_changed(warned: Warned, key: object, value: Any, mapping: Literal["d", "t"]) -> bool:
+    """Warn if the statement that is reading this value changes it, and return whether it does."""
+    frame = _receiver()
+    if frame is None or not _changes(_uses_of_result(frame.f_code, frame.f_lasti), value):
+        return False
+    shown = brief(key)
+    # A statement in a loop would otherwise give another message for each key.
+    if warned.changing_statements.setdefault((frame.f_code, frame.f_lineno), shown) == shown:
+        text = f"this statement changes a copy of the value of {shown}, so the change is lost. {advice(key, mapping)}"
+        warn_caller(text, LostChangeWarning)
+    return True
+
+
+def advice(key: object, mapping: Literal["d", "t"]) -> str:
+    """Say what to write instead of changing a copy that was read from a dict or a transaction."""
+    item = f"{mapping}[{brief(key)}]"
+    assign = f"Write `value = {item}`, change the value, and store it with `{item} = value`"
+    if mapping == "t":
+        return f"{assign}, or give the transaction writeback=True"
+    return f"{assign}. If others write this key too, change it in d.transact(function, writeback=True)"
+
+
+def _receiver() -> FrameType | None:
+    """Return the program's frame that gets the value, or None if this package uses the value itself."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__") == __name__:
+        frame = frame.f_back
+    assert frame is not None
+    frame = frame.f_back  # leave the function that has asked for the check
+    while frame is not None and is_library(frame):
+        if _uses_of_result(frame.f_code, frame.f_lasti) != (_Use("return"),):
+            return None
+        frame = frame.f_back
+    return frame
+
+
+# -- what a statement does to a value ----------------------------------------------------------------------------------
+
+
+class _Use(NamedTuple):
+    """One thing that a statement does to the value. After the first three kinds, it continues with their result."""
+
+    kind: Literal["item", "attribute", "method", "assign", "discard", "return"]
+    name: str = ""
+
+
+def _changes(uses: tuple[_Use, ...], value: Any) -> bool:
+    """Whether these uses only change the value, or one of its parts."""
+    parts = [value]  # the key of an item is not known, so any item may be the one
+    for position, (kind, name) in enumerate(uses):
+        if kind == "assign":
+            return bool(parts)
+        if kind == "attribute":
+            parts = [field for part in parts for field in _field_of(part, name)]
+        elif kind == "item":
+            parts = [item for part in parts for item in _items_of(part)]
+        elif kind == "method":
+            parts = [part for part in parts if isinstance(part, CONTAINERS)]
+            is_discarded = uses[position + 1 :] == (_Use("discard"),)
+            if name in MUTATORS or (name in MUTATORS_WITH_RESULT and is_discarded):
+                return bool(parts)
+            if name == "setdefault":
+                parts = [[] for _ in parts]  # the default is most likely a container
+            elif name == "get":
+                parts = [item for part in parts for item in _items_of(part)]
+            else:
+                return False
+    return False
+
+
+def _items_of(part: object) -> list[Any]:
+    if isinstance(part, dict):
+        return [*part.values()]
+    return [*part] if isinstance(part, list | tuple | deque) else []
+
+
+def _field_of(part: object, name: str) -> list[Any]:
+    """Return the stored attribute with this name, if there is one. This runs none of the program's code."""
+    field = inspect.getattr_static(part, name, None)
+    if isinstance(field, MemberDescriptorType):  # a slot
+        field = getattr(part, name, None)
+    elif field is getattr(type(part), name, None):  # a property, or an attribute of the class
+        field = None
+    return [] if field is None else [field]
+
+
+# -- bytecode ----------------------------------------------------------------------------------------------------------
+
+_USES_BY_DEPTH: Mapping[tuple[str, int], _Use] = {
+    ("BINARY_SUBSCR", 1): _Use("item"),
+    ("STORE_ATTR", 0): _Use("assign"),
+    ("DELETE_ATTR", 0): _Use("assign"),
+    ("STORE_SUBSCR", 1): _Use("assign"),
+    ("DELETE_SUBSCR", 1): _Use("assign"),
+    ("STORE_SLICE", 2): _Use("assign"),
+    ("POP_TOP", 0): _Use("discard"),
+    ("PRINT_EXPR", 0): _Use("discard"),
+    ("RETURN_VALUE", 0): _Use("return"),
+}
+"""What an instruction does to the value, by its name and by the number of stack items above the value."""
+
+_NEWER_NAMES = {("BINARY_OP", "[]"): "BINARY_SUBSCR", ("CALL_INTRINSIC_1", "INTRINSIC_PRINT"): "PRINT_EXPR"}
+"""The instructions that later versions of Python have merged into others."""
+
+_IGNORED = frozenset({"NOP", "EXTENDED_ARG", "END_SEND"})
+
+
+@lru_cache(maxsize=32)
+def _instructions(code: CodeType) -> list[dis.Instruction]:
+    return [each for each in dis.get_instructions(code) if each.opname not in _IGNORED]
+
+
+@lru_cache(maxsize=1024)
+def _is_augmented(code: CodeType, offset: int) -> bool:
+    """Whether the instruction at this offset reads the target of an augmented assignment, which copies it first."""
+    instructions = _instructions(code)
+    running = bisect_right(instructions, offset, key=attrgetter("offset")) - 1
+    return [(each.opname, each.arg) for each in instructions[running - 2 : running]] == [("COPY", 2)] * 2
+
+
+@lru_cache(maxsize=1024)
+def _uses_of_result(code: CodeType, offset: int) -> tuple[_Use, ...]:
+    """Return what is done to the result of the instruction that is running at this offset."""
+    instructions = _instructions(code)
+    start = bisect_right(instructions, offset, key=attrgetter("offset"))
+    if (running := instructions[start - 1]).opname == "SEND":  # an `await` continues where it jumps to
+        start = bisect_right(instructions, running.argval - 1, key=attrgetter("offset"))
+    elif running.opname == "PRECALL":  # Python 3.11 may make the call here, and skip the instruction `CALL`
+        start += 1
+    return tuple(_uses(instructions, start))
+
+
+def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
+    """Follow the value that is on top of the stack before the instruction `start` (rule 2)."""
+    depth = 0
+    is_calling = False  # whether the arguments for a method of the value are being evaluated
+    for position, each in enumerate(islice(instructions, start, None), start):
+        name = _NEWER_NAMES.get((each.opname, each.argrepr), each.opname)
+        if name == "SWAP" or each.opcode in dis.hasjrel:
+            return
+        effect = dis.stack_effect(each.opcode, each.arg)
+        if is_calling:
+            depth += effect
+            is_calling = depth > 0
+        elif depth == 0 and name in ("LOAD_ATTR", "LOAD_METHOD"):
+            depth = effect
+            is_calling = depth > 0  # a method is loaded together with its object
+            yield _Use("method" if is_calling else "attribute", each.argval)
+        elif name == "COPY" and each.arg == depth + 1:
+            # `+=` copies its target. So do `:=` and `a = b = ...`, but they don't load an attribute next.
+            if depth or instructions[position + 1].opname == "LOAD_ATTR":
+                yield _Use("assign")
+            return
+        elif (use := _USES_BY_DEPTH.get((name, depth))) is not None:
+            yield use
+            if use.kind != "item":
+                return
+            depth = 0
+        else:
+            depth += effect
+            if depth <= 0:
+                return

@@ -1,0 +1,725 @@
+"""The write operations of the dict, such as `set`, `pop` and `increment`, defined once for all callers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable
+from decimal import Decimal
+from itertools import chain
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+from msgspec.structs import replace
+
+from replidict.calls.arguments import (
+    check_no_pairs,
+    encoded_value,
+    in_commands,
+    keys_of,
+    number_of,
+    pairs_of,
+    text_of,
+    ttl_of,
+)
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.value_codec import ValueCodec
+from replidict.errors import (
+    AccessDenied,
+    DecodingError,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    StorageError,
+    brief,
+)
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.guard import COMPARED_MAX
+from replidict.fsm.access.work import BATCH_WORK
+from replidict.fsm.outcomes import Item
+from replidict.fsm.transactions import add, number
+from replidict.fsm.values.codec import DEFAULT_CODEC, LABEL, decode_key
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.local_copy.calls import NO_REVISION, NOTHING, Prepared, rounded
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.leases import milliseconds
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.options import Options, Seconds
+from replidict.runtime.pauses import blame_pause
+
+# -- optimistic writes ------------------------------------------------------------------------------------------------
+#
+# The caller computes a write from its own copy. The write is applied only if the values it is based on are unchanged.
+#
+# This way, a program's codec runs only in the calling process, and only the caller gets the codec's errors. If the
+# codec ran when a command is applied, it could fail on one machine and not on the others. The node on that machine
+# would then stop or diverge from the other nodes.
+#
+# Rules:
+#
+# 1. The command changes nothing if the value has changed since the caller read it. The caller then reads again.
+# 2. If the caller finds nothing to write, or gets an error, its copy may simply be stale. So it brings the copy up to
+#    date and reads again, unless the copy is known to include every write from before the call.
+
+
+Answer = TypeVar("Answer")
+
+
+def write_if_unchanged(
+    waiter: Waiter,
+    look: Callable[[], Steps[tuple[Prepared | None, Answer]]],
+    nothing: Prepared,
+    what: str,
+    seconds: float,
+    first: Prepared | None = None,
+) -> Steps[tuple[cmd.Result, Answer]]:
+    """Submit the write that `look` returns. If the value has changed in the meantime, call `look` again. Returns two
+    values: the result of the write (None if there was nothing to write) and the answer from `look`.
+
+    Args:
+        waiter: The caller.
+        look: Reads the dict, and returns two values: the write (None if there is nothing to write) and the answer. The
+            result of the write must be True or a revision if, and only if, the value was unchanged.
+        nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
+        what: A description of the value for the error message, such as "the last key". The error is raised if other
+            writers keep changing the value.
+        seconds: The timeout for the whole call.
+        first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not
+            called, and that list is returned with the answer None.
+    """
+    copy = waiter.copy
+    deadline = copy.clock() + seconds
+    newer = False
+    if first is not None or not copy.is_readable:  # `look` would wait until the copy can be read
+        result = yield from waiter.write(first or nothing, seconds)
+        if isinstance(result, list):
+            return result, None  # type: ignore[return-value]  # there is no answer
+        newer = True
+    while True:
+        write = None
+        left = seconds
+        try:
+            write, answer = yield from look()
+        except Exception as error:
+            if newer or type(error) is NotCommitted:  # the node of a partial copy has not answered
+                raise
+        if newer:
+            if write is None:
+                return None, answer
+            left = deadline - copy.clock()
+            if left <= 0:
+                raise NotCommitted(
+                    f"{what} was changed again and again by others for {rounded(seconds)} s, and not by this call: try "
+                    "again"
+                )
+        result = yield from waiter.write(write or nothing, left)
+        if write is not None and isinstance(result, int) and result is not False:
+            return result, answer
+        newer = True
+
+
+# -- increments -------------------------------------------------------------------------------------------------------
+#
+# Increments stored numbers. Normally, one command does this. With a custom codec or `type=`, the calling process
+# computes the sum.
+
+
+def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: Seconds | None = None) -> cmd.Increment:
+    """Return the operation that increments the number under an encoded key. Raises `TypeError` if `by` or `default` is
+    not a number, and `ValueError` if `ttl` is invalid."""
+    number(by), number(default)
+    amount = encoded_value(by, DEFAULT_CODEC, options)
+    first = encoded_value(default, DEFAULT_CODEC, options)
+    if ttl is None:
+        return cmd.Increment(encoded, amount, first)
+    return cmd.IncrementExpiring(encoded, amount, first, milliseconds(ttl_of(ttl)))
+
+
+def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: ValueCodec) -> Any:
+    """Return the stored value plus `by`. An absent value counts as `default`. Raises `TypeError` or `OverflowError` if
+    the addition fails, and `DecodingError` if the stored value can't be decoded."""
+    value = default if present is None else values.decode(key, present)
+    try:
+        return add(value, by)
+    except (TypeError, OverflowError) as error:
+        raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
+
+
+def with_sums(
+    waiter: Waiter, asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec, seconds: float
+) -> Steps[cmd.Transact]:
+    """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
+    the numbers have not changed.
+
+    Raises the same errors as `added` and `ValueCodec.encode`.
+    """
+    checks = list(asked.checks)
+    writes = list[cmd.Write]()
+    incremented = [each.key for each in asked.writes if isinstance(each, cmd.Increment)]
+    items = yield from keyspace.finding(waiter, incremented, seconds)
+    so_far: dict[Hashable, bytes | None] = {}
+    for each in asked.writes:
+        if isinstance(each, cmd.Enqueue | cmd.ImportJob):
+            writes.append(each)
+            continue
+        write = each.operation if isinstance(each, cmd.Expiring) else each
+        where = canonical_key(write.key)
+        if isinstance(write, cmd.Increment):
+            if where not in so_far:
+                item = items.get(where)
+                checks.append((write.key, None if item is None else item.revision))
+                so_far[where] = None if item is None else item.value
+            by = DEFAULT_CODEC.decode(write.by)
+            default = DEFAULT_CODEC.decode(write.default)
+            key = decode_key(write.key)
+            total = added(key, so_far[where], by, default, values)
+            each = cmd.Rewrite(write.key, values.encode(total, key))
+            write = each
+        so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
+        writes.append(each)
+    return replace(asked, checks=checks, writes=writes)
+
+
+# -- write operations -------------------------------------------------------------------------------------------------
+#
+# The write operations, defined once for threads, coroutines, HTTP and clients of the node.
+#
+# Each operation is a generator (see `local_copy.waiting`). It encodes its arguments, submits writes, and turns their
+# results into its own result.
+#
+# Rules:
+#
+# 1. If the entries of `update`, `set_many` or `delete_many` don't fit into one command, several commands are submitted
+#    in order.
+# 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
+#    removed with one command. Any other value (with a custom codec or `type=`, every value) is first read and decoded,
+#    and then removed if it is unchanged.
+
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+Keyed: TypeAlias = cmd.Put | cmd.Add | cmd.CompareAndSet | cmd.Replace
+Written = TypeVar("Written", bound=Keyed)
+Pairs: TypeAlias = list[tuple[bytes, bytes]]
+
+EXPIRING_BYTES = 32
+"""What the ttl and the lease of a write add to a transaction, in bytes."""
+
+CHECKED_BYTES = 32
+"""What the check of a key adds to a transaction, in bytes, on top of the key."""
+
+CHECKED_OPERATIONS = 3
+"""An entry of a transaction counts as up to this many operations: a check, a write and its ttl."""
+
+
+class Modifiers(NamedTuple):
+    """The options of a write: when its key expires, and which lock must be held."""
+
+    ttl_ms: int | None = None
+    lease: int | None = None
+    """The id of the lease to which the key is attached."""
+    fence: tuple[str, int] | None = None
+    """The name of the lock, and the token with which it must be held."""
+    keep_ttl: bool = False
+    """Whether the key keeps its deadline and lease."""
+    wall_ms: int = 0
+    """The Unix time at which the ttl also ends, or 0. Only `storing` uses it."""
+
+    def expiring(self, operation: Written) -> Written | cmd.Expiring:
+        """Return the write with the ttl and the lease added, if they are set."""
+        if self.ttl_ms is None and self.lease is None:
+            return operation
+        return cmd.Expiring(operation, self.ttl_ms, self.lease)
+
+    def on(self, operation: Keyed) -> cmd.Operation:
+        """Return the write with all of these options added."""
+        return fenced(self.expiring(operation), self.fence)
+
+    def storing(self, key: bytes, data: bytes) -> cmd.Put | cmd.Expiring | cmd.Rewrite:
+        """Return the write with which a transaction stores a value."""
+        if self.wall_ms:
+            return cmd.DatedPut(cmd.Put(key, data), self.ttl_ms, self.lease, self.wall_ms)
+        return cmd.Rewrite(key, data) if self.keep_ttl else self.expiring(cmd.Put(key, data))
+
+    def if_at(self, key: bytes, revision: int | None, data: bytes) -> Prepared:
+        """Return a write that stores a value if the key has this revision or, if that is None, is absent. It is a
+        transaction, because `Add` and `Replace` don't return the new revision."""
+        operation = cmd.Transact([(key, revision)], [self.storing(key, data)])
+        return Prepared(fenced(operation, self.fence), 2 * len(key) + len(data))
+
+
+PLAIN = Modifiers()
+
+UNCOPIED_RESULTS = 32
+"""How many writes of one batch may return a value that is not copied, and whose size is therefore unknown."""
+
+ANY_REVISION: Any = object()
+"""Makes a delete unconditional. None must not do that, because `set_if` returns None if the key is somebody else's."""
+
+
+def fenced(operation: Keyed | cmd.Expiring | cmd.Transact, fence: tuple[str, int] | None) -> cmd.Operation:
+    """Return the operation. With a `fence`, wrap it so that it is applied only if that lock is still held."""
+    return operation if fence is None else cmd.Fenced(*fence, operation)
+
+
+class Operations(Generic[K, V]):
+    """The operations of one dict or sub-dict. Their names and arguments are those of the dict's methods.
+    `seconds` is the timeout."""
+
+    def __init__(
+        self,
+        copy: DictCopy,
+        keyspace: Keyspace,
+        values: ValueCodec,
+        is_hidden: Callable[[object, bytes], bool] = lambda key, data: False,
+    ) -> None:
+        """`is_hidden` says whether the view leaves a key with this encoded value out of its listings."""
+        self._is_hidden = is_hidden
+        self._copy = copy
+        self._keyspace = keyspace
+        self._values = values
+        self._options = keyspace.options
+
+    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
+        """Encode pairs. If `_store_over` needs the values, also return them, by the id of their encoded form."""
+        pairs = self._keyspace.full_pairs(pairs)
+        if not self._values.keeps_unknown:
+            return self._values.encode_pairs(pairs), {}
+        encoded = self._values.encode_pairs(pairs := list(pairs))
+        return encoded, {id(data): value for (_, data), (_, value) in zip(encoded, pairs, strict=True)}
+
+    def _find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
+        return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
+
+    def fetch_unknown(self, waiter: Waiter, key: K, seconds: float) -> Steps[Item | None]:
+        """Return the item of a key for `put`, if it is not copied and its unknown fields must be kept."""
+        if not self._values.keeps_unknown or self._keyspace.query_for(key) is None:
+            return None
+        return (yield from self._find(waiter, self._keyspace.encode(key), seconds))
+
+    def put(self, key: K, value: V, modifiers: Modifiers, present: Item | None = None) -> Prepared:
+        """Return a write that stores a value unconditionally. It keeps only the unknown fields that `present` has, or
+        else this copy."""
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
+        if self._values.converter is not None:
+            data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key, value)
+        operation: cmd.Operation = cmd.Put(encoded, data)
+        if modifiers.keep_ttl:
+            operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
+        elif modifiers is not PLAIN:
+            operation = modifiers.on(cmd.Put(encoded, data))
+        return Prepared(operation, len(encoded) + len(data))
+
+    def set(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[Any]:
+        """Store a value. Returns the revision. Unlike the other operations, this encodes its arguments at once."""
+        if not self._values.keeps_unknown:
+            return waiter.write(self.put(key, value, modifiers), seconds)
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
+        return self._set_over(waiter, key, value, encoded, data, lambda _: True, modifiers, seconds)
+
+    def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
+        """Store a value if the key is absent. Returns whether it was stored."""
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(value, key)
+        operation = modifiers.on(cmd.Add(encoded, data))
+        is_stored = (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+        if is_stored:
+            self._values.over(None, data, key, value)  # for its warning
+        return is_stored
+
+    def compare_and_set(
+        self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
+        """Store a value if the current one equals `expected`. Returns whether it was stored."""
+        encoded = self._keyspace.encode_lookup(key)
+        old = self._values.encode(expected, key)
+        data = self._values.encode(value, key)
+        if encoded is None:
+            return False
+        is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16  # 1.0 is 9 times as long as 1
+        if self._values.is_faithful and is_comparable and not modifiers.keep_ttl:
+            operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
+            prepared = Prepared(operation, len(encoded) + len(old) + len(data))
+            try:
+                return (yield from waiter.write(prepared, seconds)) is True
+            except ReplidictError as error:
+                if type(error) is ReplidictError:  # the state machine could not compare the values
+                    self._check_codec(key, (yield from self._find(waiter, encoded, seconds)))
+                raise
+
+        def is_expected(item: Item | None) -> bool:
+            return item is not None and self._equal(key, item, old)
+
+        return (
+            yield from self._set_over(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
+        ) is not None
+
+    def _check_codec(self, key: K, item: Item | None) -> None:
+        """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
+        if item is not None and item.value.startswith(LABEL):
+            self._values.decode(key, item.value)
+
+    def _equal(self, key: K, present: Item, expected: bytes) -> bool:
+        try:
+            return present.value == expected or self._values.equal(key, present.value, expected)
+        except DecodingError:
+            raise
+        except Exception as error:
+            self._check_codec(key, present)
+            raise EncodingError(
+                f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"
+            ) from error
+
+    def replace(
+        self, waiter: Waiter, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
+        """Store a value if the current one has this revision. Returns whether it was stored."""
+        revision = _revision_of(revision)
+        if modifiers.keep_ttl or self._values.converter is not None:
+            return (yield from self.set_if(waiter, key, value, revision, modifiers, seconds)) is not None
+        encoded = self._keyspace.encode_lookup(key)
+        data = self._values.encode(value, key)
+        if encoded is None:
+            return False
+        operation = modifiers.on(cmd.Replace(encoded, data, revision))
+        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+
+    def set_if(
+        self, waiter: Waiter, key: K, value: V, revision: int | None, modifiers: Modifiers, seconds: float
+    ) -> Steps[int | None]:
+        """Store a value if the current one has this revision or, if `revision` is None, if the key is absent. Returns
+        the new revision, or None if nothing was stored."""
+        encoded = self._keyspace.encode(key) if revision is None else self._keyspace.encode_lookup(key)
+        data = self._values.encode(value, key)
+        revision = None if revision is None else _revision_of(revision)
+        if encoded is None:
+            return None
+        if revision is not None and self._values.keeps_unknown:
+            return (
+                yield from self._set_over(
+                    waiter, key, value, encoded, data, lambda item: _revision_in(item) == revision, modifiers, seconds
+                )
+            )
+        if revision is not None and self._values.warns_of_unknown:
+            self._values.over(self._keyspace.peek(key), data, key, value)
+        result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
+        if revision is None and isinstance(result, int):
+            self._values.over(None, data, key, value)  # for its warning
+        return result if isinstance(result, int) else None
+
+    def _set_over(
+        self,
+        waiter: Waiter,
+        key: K,
+        value: V,
+        encoded: bytes,
+        data: bytes,
+        wanted: Callable[[Item | None], bool],
+        modifiers: Modifiers,
+        seconds: float,
+    ) -> Steps[int | None]:
+        """Read a key, and store a value over it if its item is `wanted`, with no other write in between. Returns the
+        new revision, or None if nothing was stored."""
+
+        def look() -> Steps[tuple[Prepared | None, None]]:
+            item = yield from self._find(waiter, encoded, seconds)
+            if not wanted(item):
+                return None, None
+            merged = self._values.over(None if item is None else item.value, data, key, value)
+            return modifiers.if_at(encoded, _revision_in(item), merged), None
+
+        # Unlike `NOTHING`, this fails if the lock or the lease is lost.
+        nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
+        result, _ = yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds)
+        return result if isinstance(result, int) else None
+
+    def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
+        """Remove a key if its value has this revision, which may be `ANY_REVISION`. Returns whether it was removed."""
+        encoded = self._keyspace.encode_lookup(key)
+        wanted = None if revision is ANY_REVISION else _revision_of(revision)
+        if encoded is None:
+            return False
+        operation = cmd.Delete(encoded) if wanted is None else cmd.Remove(encoded, wanted)
+        return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
+
+    def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
+        """Remove a key and return its value."""
+        encoded = self._keyspace.encode_lookup(key)
+        if encoded is None:
+            raise KeyError(key)
+
+        def look() -> Steps[tuple[Prepared, Any]]:
+            item = yield from self._find(waiter, encoded, seconds)
+            if item is None:
+                raise KeyError(key)
+            return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
+
+        what = f"the value of key {brief(key)}"
+        take = self._take(encoded, self._size_of(key))
+        taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
+        return self._values.decode(key, taken[1]) if isinstance(taken, list) else value
+
+    def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
+        """Remove and return the pair that was inserted last."""
+        keyspace = self._keyspace
+
+        def look() -> Steps[tuple[Prepared, tuple[Any, Any]]]:
+            item = yield from keyspace.finding_last(waiter, seconds)
+            if item is not None and self._is_hidden(keyspace.decode(item.key), item.value):
+                item = yield from self._find_last_shown(waiter, seconds)
+            if item is None:
+                raise KeyError("popitem(): dictionary is empty")
+            key = keyspace.decode(item.key)
+            # In a sub-dict, pairs that are inserted before the write is applied may be ignored.
+            removal = _removal(cmd.Remove(item.key, item.revision, last=not keyspace.prefix))
+            return removal, (key, self._values.decode(key, item.value))
+
+        # Once the first write is applied, the copy includes every key that was inserted before the call.
+        first = NOTHING if keyspace.prefix else self._take(None)
+        taken, pair = yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first)
+        if not isinstance(taken, list):
+            return pair
+        key = decode_key(taken[0])
+        return key, self._values.decode(key, taken[1])
+
+    def _find_last_shown(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
+        items = yield from self._keyspace.finding_all(waiter, seconds)
+        for key in reversed(list(items)):
+            item = yield from self._find(waiter, items[key].key, seconds)
+            if item is not None and not self._is_hidden(key, item.value):
+                return item
+        return None
+
+    def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
+        """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
+        is_default = self._values.converter is None and self._values.codec.decode is DEFAULT_CODEC.decode
+        return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
+
+    def _size_of(self, key: Hashable) -> int:
+        """Return the size of a key's encoded value, as far as it is known without blocking.
+
+        The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
+        next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers. For the
+        same reason, a value that is not copied counts as at least a fixed part of a batch.
+        """
+        least = 0 if self._keyspace.query_for(key) is None else self._options.max_command_bytes // UNCOPIED_RESULTS
+        return max(len(self._keyspace.peek(key) or b""), least)
+
+    def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
+        """Store a value if the key is absent. Returns the value that the key has afterwards."""
+        encoded = self._keyspace.encode(key)
+        data = self._values.encode(default, key)
+        fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
+        size = len(encoded) + max(len(data), self._size_of(key))
+        found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
+        assert isinstance(found, bytes)
+        if found != data:
+            return self._values.decode(key, found)
+        self._values.over(None, data, key, default)  # for its warning
+        return fresh
+
+    def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Remove all keys."""
+        prefix = self._keyspace.prefix
+        yield from waiter.write(Prepared(cmd.DeletePrefix(prefix) if prefix else cmd.Clear(), len(prefix)), seconds)
+
+    def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
+        """Store many values. Returns the last revision, or 0 if there are no values."""
+        encoded, given = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
+        return (yield from self._store(waiter, encoded, given, PLAIN, seconds)) if encoded else 0
+
+    def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
+        """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
+        values."""
+        return (yield from self._store(waiter, *self._pairs(pairs_of(pairs)), modifiers, seconds))
+
+    def _store(
+        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+    ) -> Steps[int]:
+        def prepare(part: Pairs, size: int) -> Prepared:
+            if part and modifiers is PLAIN:
+                return Prepared(cmd.Update(part), size)
+            writes: list[cmd.Write] = [modifiers.storing(key, value) for key, value in part]
+            return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
+
+        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
+            if self._values.keeps_unknown:
+                return self._store_over(waiter, part, values, modifiers, left)
+            return waiter.write(prepare(part, size), left)
+
+        more = 0 if modifiers is PLAIN and not self._values.keeps_unknown else EXPIRING_BYTES
+        results = yield from self._in_turn(pairs, more, write, seconds, "stored")
+        return results[-1]  # type: ignore[return-value]  # the results are revisions
+
+    def _store_over(
+        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+    ) -> Steps[cmd.Result]:
+        """Store values as one command, and keep the unknown fields of the values that they replace."""
+
+        def look() -> Steps[tuple[Prepared, None]]:
+            items = yield from self._keyspace.finding(waiter, [encoded for encoded, _ in pairs], seconds)
+            checks = []
+            writes = list[cmd.Write]()
+            size = 0
+            for encoded, data in pairs:
+                item = items.get(canonical_key(encoded))
+                key = self._keyspace.decode(encoded)
+                merged = self._values.over(None if item is None else item.value, data, key, values[id(data)])
+                checks.append((encoded, _revision_in(item)))
+                writes.append(modifiers.storing(encoded, merged))
+                size += 2 * len(encoded) + len(merged) + CHECKED_BYTES + EXPIRING_BYTES
+            if len(pairs) > 1 and size > self._options.max_command_bytes + self._options.max_value_bytes:
+                raise EncodingError(
+                    f"with the unknown fields that they keep, these {len(pairs):,} values have {size:,} bytes, which "
+                    "is too much for one command: store fewer at a time"
+                )
+            return Prepared(fenced(cmd.Transact(checks, writes), modifiers.fence), size), None
+
+        return (yield from write_if_unchanged(waiter, look, NOTHING, "one of the values", seconds))[0]
+
+    def delete_many(self, waiter: Waiter, keys: Any, seconds: float) -> Steps[int]:
+        """Remove many keys. Returns how many were there.
+
+        The transaction that removes the keys doesn't report which of them existed. So right before it, another
+        transaction is applied, which only checks that all the keys are absent. If some exist, that check fails, and its
+        result lists them.
+        """
+        keys = keys_of(keys)
+        if self._keyspace.prefix:  # no tuple is a key here, and the error says more than the warning about that
+            check_no_pairs(keys, self._keyspace.peek, self._values.encode)
+        found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
+        encoded = [
+            (key, key) for key in dict(zip(canonical_keys(found), found, strict=True)).values()
+        ]  # 1 and 1.0 are one key
+
+        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
+            look = cmd.Transact([(key, None) for key, _ in part], [])
+            return waiter.write(Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look), left)
+
+        results = (yield from self._in_turn(encoded, CHECKED_BYTES, write, seconds, "removed")) if found else []
+        removed = sum(len(present) for present in results if isinstance(present, list))
+        if not removed:
+            check_no_pairs(keys, self._keyspace.peek, self._values.encode)
+        return removed
+
+    def _in_turn(
+        self,
+        entries: Pairs,
+        more: int,
+        write: Callable[[Pairs, int, float], Steps[cmd.Result]],
+        seconds: float,
+        done: str,
+    ) -> Steps[list[cmd.Result]]:
+        """Write all entries, with as many commands as they need (rule 1), and return the results. `write` gets the
+        entries of one command, their total size with `more` bytes of overhead per entry, and the seconds that are left.
+
+        If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
+        "stored" or "removed".
+        """
+        clock = self._copy.consensus.clock
+        deadline = clock() + seconds
+        written = 0
+        results = list[cmd.Result]()
+        most_keys: float = math.inf
+        if self._copy.proposals.has_token:  # the node limits the work in a token's command
+            operations_per_entry = CHECKED_OPERATIONS if more else 1
+            most_keys = BATCH_WORK // operations_per_entry
+        for part, size in in_commands(entries, self._options.max_command_bytes, more, most_keys):
+            try:
+                left = max(deadline - clock(), 0.0) if written else seconds
+                results.append((yield from write(part, size, left)))
+            except ReplidictError as error:
+                if not written:
+                    raise
+                so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
+                raise _in_part(error, so_far, seconds) from error
+            written += len(part)
+        return results
+
+    def increment(
+        self,
+        waiter: Waiter,
+        key: K,
+        by: int | float | Decimal,
+        default: int | float | Decimal,
+        seconds: float,
+        ttl: Seconds | None = None,
+        now_ms: int | None = None,
+    ) -> Steps[int | float | Decimal]:
+        """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds. With
+        `now_ms`, the present Unix time, that ttl also ends by the wall clock."""
+        operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
+        ttl_ms = operation.ttl_ms if isinstance(operation, cmd.IncrementExpiring) else None
+        if self._values.is_faithful:
+            if now_ms is not None:
+                operation = cmd.DatedIncrement(operation.key, operation.by, operation.default, ttl_ms, now_ms)
+            size = len(operation.key) + len(operation.by) + len(operation.default)
+            result = yield from waiter.write(Prepared(operation, size), seconds)
+            if isinstance(result, bytes):
+                return self._values.decode(key, result)  # type: ignore[no-any-return]
+            if result is None:
+                self._check_codec(key, (yield from self._find(waiter, operation.key, seconds)))
+                raise TypeError(
+                    f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
+                )
+            raise OverflowError(
+                f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
+            )
+
+        by_full_keys = self._values.for_view(self._keyspace.whole)
+
+        def look() -> Steps[tuple[Prepared, int | float | Decimal]]:
+            made = yield from with_sums(waiter, cmd.Transact([], [operation]), self._keyspace, by_full_keys, seconds)
+            data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
+            if ttl_ms is not None and made.checks[0][1] is None:  # the key is absent
+                created = Modifiers(ttl_ms, wall_ms=now_ms + ttl_ms if now_ms else 0).storing(operation.key, data)
+                made = cmd.Transact(made.checks, [created])
+            return Prepared(made, len(operation.key) + len(data)), self._values.decode(key, data)
+
+        return (yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
+
+    def expire(self, waiter: Waiter, key: object, ttl: Seconds | None, seconds: float) -> Steps[bool]:
+        """Change or remove the ttl of a key. Returns whether the key exists."""
+        encoded = self._keyspace.encode_lookup(key)
+        ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
+        return (
+            encoded is not None
+            and (yield from waiter.write(Prepared(cmd.Expire(encoded, ttl_ms), len(encoded)), seconds)) is True
+        )
+
+    def break_lock(self, waiter: Waiter, name: str, token: int, seconds: float) -> Steps[bool]:
+        """Take a lock away from its holder. Returns whether it was held."""
+        token = number_of(token, "token", "a token, as locks() returns it")
+        return (
+            yield from waiter.write(Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds)
+        ) is True
+
+
+def _revision_of(revision: object) -> int:
+    return number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
+
+
+def _revision_in(item: Item | None) -> int | None:
+    return None if item is None else item.revision
+
+
+def _removal(operation: cmd.Remove) -> Prepared:
+    return Prepared(operation, len(operation.key))
+
+
+def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
+    """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
+    keeps_class = isinstance(error, AccessDenied | DictFull | DiskFull | StorageError)
+    if keeps_class or not isinstance(error, NotCommitted | OutcomeUnknown):
+        return type(error)(f"{error}; {so_far}")
+    others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
+    pause = blame_pause(seconds, "timeout=")
+    why = f"{pause or 'its time ran out, or the majority was gone'}. Call it again to do the rest"
+    return OutcomeUnknown(
+        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...) or a token's limit, and "
+        + (str(error) if isinstance(error, LeaseLost) else why)
+    )

@@ -1,0 +1,464 @@
+"""`Prefetcher`: takes jobs from several queues under one limit, and ends them in batches. It is for adapters with an
+event loop of their own, such as Celery's.
+
+Rules:
+
+1. At most one request waits in each queue, so idle workers take turns. While a queue has a backlog, more and more
+   requests that don't wait are sent ahead of that one.
+2. A waiting request doesn't count towards the limit. If it gets a job for which there is no room, the job is given
+   back as if it had never been taken.
+3. Each commit costs every node much more than a job does. So requests and endings are collected until half of the
+   limit is free, but for at most `LINGER`. A thread keeps that deadline, because the caller's loop may be blocked.
+4. A finished job is removed even if it was lost to a pause of this process. Otherwise a job that holds the GIL, or
+   blocks gevent, for longer than the ttl would be repeated for ever. A job that was lost to an outage runs again,
+   because the caller may have given up on storing its result.
+5. A job whose removal lingers runs again if this process crashes. So a removal lingers only while jobs are finished in
+   quick succession, and never if the job has been taken before: that job may be the cause of the crash.
+6. A queue's rank is the priority of the last job that came from it, and then its place in the caller's order. While a
+   queue has a backlog, those of a worse rank are not asked, and their jobs are given back. Now and then, one job is
+   taken from each of them, to see whether a more urgent one has arrived.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import cycle, islice
+from math import inf
+from typing import Any
+
+from replidict.calls.job_errors import error_text
+from replidict.calls.queues import adopting
+from replidict.calls.value_codec import ValueCodec
+from replidict.errors import LeaseLost, ReplidictError, TooManyQueues, TooManyRequests, raise_copy
+from replidict.fsm import commands as cmd
+from replidict.local_copy.calls import NOTHING, not_current
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.jobs import DONE, FAILED, RUNNING, Ending, JobRequest, JobSpec
+from replidict.local_copy.leases import HeldLease, do_nothing, milliseconds
+from replidict.local_copy.locks import ASKED, HELD, REFUSED, WAITING
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import Pending, Steps, Waiter, run
+from replidict.messages.effects import GivenJob
+from replidict.runtime.logging_thread import Logger
+
+logger = Logger(__name__)
+
+LINGER = 0.02
+"""How long a request or an ending waits for others to share its batch, in seconds."""
+
+BATCH_MAX = 64
+"""How many jobs are requested at once."""
+
+GROWTH = 4
+"""By what factor a queue's share grows while it has a backlog."""
+
+QUICK_JOBS = 8
+"""Removals linger once this many jobs were finished within `QUICK_SECONDS` (rule 5)."""
+
+QUICK_SECONDS = 0.1
+"""The time within which `QUICK_JOBS` are counted."""
+
+PROBE_EVERY = 0.25
+"""How often an outranked queue is checked for more urgent jobs, in seconds (rule 6)."""
+
+PAUSE = 5.0
+"""For how many seconds no job is requested after a token has reached its limit."""
+
+
+@dataclass(eq=False)
+class _Subscription:
+    """A queue from which jobs are taken."""
+
+    spec: JobSpec
+    batch: int = 1
+    """How many jobs to request next."""
+    was_empty: bool = False
+    last: JobRequest | None = None
+    """The request that may wait, until it has a job."""
+    priority: int = 0
+    unread: GivenJob | None = None
+    """The last job, until its priority is needed."""
+    place: int = 0
+    needs_probe: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class Prefetched:
+    """A job that the caller has got, and must end."""
+
+    prefix: str
+    attempts: int
+    value: Callable[[], Any]
+    """Decodes the value."""
+    request: JobRequest
+
+
+class Prefetcher:
+    """Takes jobs for one consumer. Thread-safe. Only `subscribe`, `take_now` and `close` wait for the cluster.
+
+    `room` gets the number of jobs that the caller has, and returns how many more it can take. `wake` is called when
+    `take` may have a job or an error. `priority_of` gets the value of a job, and returns its priority, which is at
+    least 0. Any thread may call these three, and they must not block.
+    """
+
+    def __init__(
+        self,
+        copy: DictCopy,
+        codec: ValueCodec,
+        timeout: float,
+        ttl: float,
+        room: Callable[[int], int],
+        wake: Callable[[], object],
+        priority_of: Callable[[Any], int],
+    ) -> None:
+        self._copy = copy
+        self._codec = codec
+        self._timeout = timeout
+        self._ttl = ttl
+        self._room = room
+        self._wake = wake
+        self._priority_of = priority_of
+        self._queues: dict[str, _Subscription] = {}  # the one that was served longest ago comes first
+        self._asked: set[JobRequest] = set()  # not answered yet
+        self._changed: deque[JobRequest] = deque()  # filled by the node's thread
+        self._ready: deque[JobRequest] = deque()  # granted, and not taken by the caller yet
+        self._taken: set[JobRequest] = set()
+        self._ended: list[JobRequest] = []  # their endings are not sent yet
+        self._finishing: dict[tuple[bytes, int], HeldLease] = {}  # finished jobs that may still exist
+        self._error: ReplidictError | None = None
+        self._paused_until = 0.0
+        self._probe_at = 0.0
+        self._finished_at = deque([-inf], maxlen=QUICK_JOBS)
+        self._lock = threading.RLock()
+        self._has_work = threading.Event()
+        self._has_thread = False  # it ends with the last subscription, so an abandoned consumer leaves nothing behind
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether a request is unanswered, or its job has not been taken yet."""
+        with self._lock:
+            return bool(self._asked or self._ready)
+
+    def subscribe(self, prefix: str) -> None:
+        """Begin to take the jobs of a queue."""
+        run(self._copy, adopting, prefix, True, self._timeout)
+        with self._lock:
+            self._queues.setdefault(prefix, _Subscription(JobSpec(prefix, self._ttl)))
+            if not self._has_thread:
+                threading.Thread(target=self._send_regularly, name="replidict prefetcher", daemon=True).start()
+                self._has_thread = True
+
+    def prefer(self, prefixes: Iterable[str]) -> None:
+        """Among jobs of the same priority, serve the queues in this order instead of in turns."""
+        with self._lock:
+            for place, prefix in enumerate(prefixes):
+                if prefix in self._queues:
+                    self._queues[prefix].place = place
+
+    def unsubscribe(self, prefix: str) -> None:
+        """Stop taking the jobs of a queue, and give back those that the caller has not got."""
+        with self._lock:
+            if (queue := self._queues.pop(prefix, None)) is None:
+                return
+            unwanted = {each for each in (queue.last, *self._asked, *self._ready) if each and each.name == prefix}
+            self._asked -= unwanted
+            self._ready = deque(each for each in self._ready if each not in unwanted)
+            self._ended += unwanted
+            self._send(takes=False)
+            self._send_soon()  # lets the thread end
+
+    def step(self) -> bool:
+        """Request more jobs if it is time. Call this whenever the room may have grown. Returns whether `take` has a job
+        or an error."""
+        with self._lock:
+            self._collect()
+            if (queues := self._unasked()) and (free := self._free()) > 0:
+                is_low = free >= min(len(self._taken) + len(self._ready) + len(self._asked), BATCH_MAX // 2)
+                if is_low and (self._ended or not all(queue.was_empty for queue in queues)):
+                    self._send()
+                else:
+                    self._send_soon()
+            return self._error is not None or (bool(self._ready) and self._room(len(self._taken)) > 0)
+
+    def take(self) -> Prefetched | None:
+        """Return the next job that has arrived, if there is room for it.
+
+        Raises `LeaseLost` once the caller has lost its jobs, or the error with which a request was refused.
+        """
+        with self._lock:
+            self._collect()
+            if (error := self._copy.failure or self._error) is not None:
+                if isinstance(error, TooManyQueues):  # the caller may make room, and go on
+                    self._error = None
+                raise_copy(error)
+            while self._ready and self._room(len(self._taken)) > 0:
+                request = self._ready.popleft()
+                self._copy.leases.expire_if_overdue(request.lease)
+                if request.state is HELD:
+                    earlier = self._finishing.get(_version_of(request))
+                    job = self._begin(request)
+                    if earlier is None or not earlier.was_paused:
+                        self._plan_probes()
+                        return job
+                    self._end(job, DONE)  # it has come back before its removal (rule 4)
+            return None
+
+    def take_now(self, prefix: str) -> Prefetched | None:
+        """Return the first job of a queue, regardless of the limit, or None if the cluster has none."""
+        with self._lock:
+            self._collect()
+            for request in self._ready:
+                if request.name == prefix and request.state is HELD:
+                    self._ready.remove(request)
+                    return self._begin(request)
+        return run(self._copy, self._taking, JobSpec(prefix, self._ttl))
+
+    def has_lost(self, job: Prefetched) -> bool:
+        """Whether the lease of a job has ended. `take` then raises `LeaseLost`."""
+        self._copy.leases.expire_if_overdue(job.request.lease)
+        return bool(job.request.lease.why) and job.request.why != job.request.taken
+
+    def finish(self, job: Prefetched) -> None:
+        """Remove a job, also after `close`. Except for rule 4, no ending has an effect on a job that was lost."""
+        with self._lock:
+            self._finishing[_version_of(job.request)] = job.request.lease
+            self._end(job, DONE)
+            now = time.monotonic()
+            if job.attempts > 1 or now - self._finished_at[0] > QUICK_SECONDS:  # rule 5
+                self._send()
+            self._finished_at.append(now)
+
+    def fail(self, job: Prefetched, reason: str) -> None:
+        """Mark a job as failed."""
+        self._end(job, Ending(FAILED, error_text(reason, None), 0))
+
+    def give_back(self, job: Prefetched, delay: float = 0.0, count: bool = True) -> None:
+        """Give a job back. Without a delay, this is applied before all later writes of this process."""
+        with self._lock:
+            self._end(job, Ending(rest_ms=milliseconds(delay) if delay else 0, counts=count))
+            if not delay:
+                self._send(takes=False)
+
+    def close(self) -> None:
+        """Stop taking jobs, and wait until all endings are applied, if the cluster can be reached."""
+        with self._lock:
+            for prefix in list(self._queues):
+                self.unsubscribe(prefix)
+            self._send(takes=False)
+        if self._error is None and self._copy.proposals.busy:
+            with suppress(ReplidictError):  # the endings stay queued
+                run(self._copy, Waiter.write, NOTHING, self._timeout)
+
+    def _taking(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
+        yield from adopting(waiter, spec.name, True, self._timeout)
+        request = self._new_request(spec)
+        answer = Pending(waiter)
+        on_change = request.woken
+        request.woken = answer.finish
+        try:
+            self._copy.locks.ask(request, spec, wait=False)
+            if not (yield from answer.wait(self._timeout)):
+                raise not_current(self._copy, self._timeout)
+            if request.error is not None:
+                raise request.error
+            request.woken = on_change
+            with self._lock:
+                return self._begin(request) if request.state is HELD else None
+        finally:
+            if request.state is REFUSED:
+                self._forget(request)
+            elif request.attempt is not RUNNING:
+                self._copy.locks.withdraw(request)
+
+    def _begin(self, request: JobRequest) -> Prefetched:
+        job = request.begin()
+        self._taken.add(request)
+        decode = partial(self._codec.decode, job.key, job.item.value)
+        return Prefetched(request.name, job.attempts, decode, request)
+
+    def _end(self, job: Prefetched, ending: Ending) -> None:
+        with self._lock:
+            job.request.plan(ending)
+            self._taken.discard(job.request)
+            self._ended.append(job.request)
+            if self._queues:
+                self._send_soon()
+            else:
+                self._send(takes=False)
+
+    def _new_request(self, spec: JobSpec) -> JobRequest:
+        request = self._copy.locks.request(spec, do_nothing)
+        assert isinstance(request, JobRequest)
+        request.internal = True
+        request.woken = partial(self._on_change, request)
+        return request
+
+    def _forget(self, request: JobRequest) -> None:
+        request.woken = do_nothing  # breaks a reference cycle
+        self._copy.locks.forget(request)
+
+    def _on_change(self, request: JobRequest) -> None:
+        self._changed.append(request)
+        self._send_soon()
+        self._wake()
+
+    def _collect(self) -> None:
+        """Handle the requests that the cluster has answered, granted or ended."""
+        while self._changed:
+            request = self._changed.popleft()
+            state = request.state
+            queue = self._queues.get(request.name)
+            if request in self._taken and request.lease.why:
+                self._error = LeaseLost(f"this worker has lost the jobs that it had taken: {request.lease.why}")
+            if queue is None or state is ASKED or not (request in self._asked or request is queue.last):
+                continue
+            self._asked.discard(request)
+            if state is WAITING:
+                queue.was_empty = True
+                continue
+            if request is queue.last:
+                queue.last = None
+                queue.was_empty = request.asked.result is not True
+                queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
+            if state is HELD:
+                self._on_grant(queue, request)
+            elif request.error is not None:
+                self._on_refusal(request.error)
+            elif state is REFUSED:
+                self._forget(request)
+
+    def _on_grant(self, queue: _Subscription, request: JobRequest) -> None:
+        queue.unread = request.job
+        if self._has_rival(queue) and self._rank(queue) > self._best_rank():
+            queue.batch = 1
+            self._pass_over(request)
+            self._send_soon()
+        else:
+            self._ready.append(request)
+
+    def _pass_over(self, request: JobRequest) -> None:
+        """Give back a job that the caller has not got."""
+        self._ended.append(request)
+        queue = self._queues[request.name]
+        if queue.last is None:  # a waiting request would never learn that another worker has got the job
+            queue.was_empty = False
+
+    def _has_rival(self, queue: _Subscription) -> bool:
+        """Whether another queue seems to have a backlog."""
+        return any(other is not queue and not other.was_empty for other in self._queues.values())
+
+    def _rank(self, queue: _Subscription) -> tuple[int, int]:
+        """Return the rank of a queue. Lower ranks are served first (rule 6)."""
+        if (job := queue.unread) is not None:
+            queue.unread = None
+            with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
+                queue.priority = self._priority_of(self._codec.decode(job.key, job.item.value))
+        return queue.priority, queue.place
+
+    def _best_rank(self) -> tuple[float, int]:
+        """Return the best rank among the queues that seem to have a backlog."""
+        return min([self._rank(queue) for queue in self._queues.values() if not queue.was_empty], default=(inf, 0))
+
+    def _plan_probes(self) -> None:
+        """Choose the queues to probe. Only `take` calls this, so that probes can't crowd out the work."""
+        if (now := time.monotonic()) >= self._probe_at:
+            self._probe_at = now + PROBE_EVERY
+            best = self._best_rank()
+            for queue in self._queues.values():
+                queue.needs_probe = (0, queue.place) <= best < self._rank(queue)
+
+    def _on_refusal(self, error: ReplidictError) -> None:
+        if not isinstance(error, TooManyRequests):
+            self._error = error
+            self._wake()
+        elif time.monotonic() >= self._paused_until:
+            self._paused_until = time.monotonic() + PAUSE
+            logger.warning("this worker takes no jobs for %g s: %s. Prefetch less, or use more tokens", PAUSE, error)
+
+    def _unasked(self) -> list[_Subscription]:
+        """Return the queues in which no request is under way, except those that are outranked."""
+        if self._error is not None or time.monotonic() < self._paused_until:
+            return []
+        queues = [queue for queue in self._queues.values() if queue.last is None]
+        if not queues or (len(queues) == 1 and not self._has_rival(queues[0])):
+            return queues
+        best = self._best_rank()
+        return [queue for queue in queues if queue.needs_probe or self._rank(queue) <= best]
+
+    def _free(self) -> int:
+        return self._room(len(self._taken)) - len(self._ready) - len(self._asked)
+
+    def _send_soon(self) -> None:
+        if not self._has_work.is_set():
+            self._has_work.set()
+
+    def _send_regularly(self) -> None:
+        while True:
+            self._has_work.wait()
+            time.sleep(LINGER)
+            self._has_work.clear()
+            with self._lock:
+                self._collect()
+                while self._ready and len(self._ready) > self._room(len(self._taken)):  # rule 2
+                    self._pass_over(self._ready.pop())
+                self._send()
+                if not self._queues or self._copy.failure is not None:
+                    self._has_thread = False
+                    return
+
+    def _send(self, takes: bool = True) -> None:
+        """Send the endings, and as many requests as there is room for, in one batch."""
+        ended = self._ended
+        self._ended = []
+        try:
+            for request in ended:
+                self._release(request)
+            if takes:
+                self._ask()
+        except ReplidictError as error:
+            self._on_refusal(error)
+        if self._copy.proposals.queued:
+            self._copy.proposals.flush()
+
+    def _release(self, request: JobRequest) -> None:
+        request.woken = do_nothing
+        done: Callable[[], object] = do_nothing
+        if isinstance(request.ending(), cmd.FinishJob):
+            done = partial(self._ensure_removed, _version_of(request), request.lease, request.releases)
+        if self._copy.locks.release(request, done, later=True) is None:
+            done()
+
+    def _ensure_removed(self, version: tuple[bytes, int], lease: HeldLease, releases: list[Write]) -> None:
+        """Delete a finished job, unless its release has done that, or its key has changed (rule 4)."""
+        self._copy.leases.expire_if_overdue(lease)
+        forget = partial(self._finishing.pop, version, None)
+        if lease.was_paused and not any(each.result is True for each in releases):
+            self._copy.leases.submit_until_applied(cmd.Transact([version], [cmd.Delete(version[0])]), forget)
+        else:
+            forget()
+
+    def _ask(self) -> None:
+        queues = self._unasked()
+        if len(queues) > 1:
+            queues.sort(key=lambda queue: (not queue.needs_probe, self._rank(queue)))
+        shares = Counter(islice(cycle(queues), max(min(self._free(), BATCH_MAX), 0)))
+        for queue, share in shares.items():
+            for left in reversed(range(min(share, queue.batch))):
+                request = self._new_request(queue.spec)
+                self._copy.locks.ask(request, queue.spec, wait=not left, later=True)
+                self._asked.add(request)
+            queue.last = request
+            queue.needs_probe = False
+            self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)
+
+
+def _version_of(request: JobRequest) -> tuple[bytes, int]:
+    """Return the key and the revision of a granted request's job."""
+    assert request.job is not None
+    return request.job.item.key, request.job.item.revision

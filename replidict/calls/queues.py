@@ -1,0 +1,77 @@
+"""Creates and destroys streams and queues, and changes jobs, for the public API and for the clients of a node."""
+
+from __future__ import annotations
+
+from replidict.calls.answers import asking, before_write
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError, brief
+from replidict.fsm import commands as cmd
+from replidict.fsm.coordination import PIECE
+from replidict.fsm.queues import PRIORITY_MAX, key_of, number_in
+from replidict.fsm.values.codec import decode_key, encode_key
+from replidict.local_copy.calls import Prepared, why_unanswered
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.queries import Find, Pairs, ReadEntries, pack_text
+
+
+def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+    """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
+    become part of it. Does nothing if the prefix already has a stream or queue."""
+    copy = waiter.copy
+    if not copy.is_readable:
+        yield from waiter.until_loaded(copy.timeout)
+    if prefix in copy.known_series:
+        return
+    if copy.prefixes is None or (yield from before_write(waiter, ReadEntries(prefix), seconds)).series is None:
+        yield from _until_readable(waiter, seconds)
+        first = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
+        adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if first.rows else first.revision), len(prefix) + 16)
+        try:
+            yield from waiter.write(adopt, seconds)
+        except StorageError:  # it may be an `OutcomeUnknown`, too
+            raise
+        except OutcomeUnknown:
+            raise NotCommitted(f"nothing was done, because {why_unanswered(copy, seconds)}") from None
+    copy.note_series(prefix)
+
+
+def _until_readable(waiter: Waiter, seconds: float) -> Steps[None]:
+    """Wait until a write can read the copy. It needs a leader anyway, so an unconfirmed copy doesn't fall back."""
+    copy = waiter.copy
+    if copy.is_unconfirmed:
+        try:
+            yield from waiter.read_barrier(seconds)
+        except ReadTimeout:
+            raise NotCommitted(f"nothing was done, because {why_unanswered(copy, seconds)}") from None
+    yield from waiter.until_readable(copy.timeout)
+
+
+def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds: float) -> Steps[bool]:
+    """Retry or cancel a job. Returns whether there was such a job."""
+    prefix = operation.prefix
+    yield from _until_readable(waiter, seconds)
+    found = yield from before_write(waiter, Find([encode_key(key_of(prefix, operation.number))]), seconds)
+    if found.rows:  # a mistyped prefix must not create a queue
+        yield from adopting(waiter, prefix, True, seconds)
+    return (yield from waiter.write(Prepared(operation, len(prefix) + 16), seconds)) is True
+
+
+def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+    """Remove a queue if `jobs` is True, otherwise a stream. Each command removes one piece of the entries, so that it
+    does not hold up the nodes."""
+    is_gone = False
+    while not is_gone:
+        last = (yield from asking(waiter, ReadEntries(prefix), seconds, linearizable=True)).count
+        rows = (yield from asking(waiter, ReadEntries(prefix, limit=None, values=False), seconds)).rows
+        numbers = [number_in(prefix, decode_key(row.key)) or 0 for row in rows]
+        for start in range(0, len(numbers) + 1, PIECE):
+            piece = numbers[start : start + PIECE]
+            operation = cmd.DestroyEntries(prefix, jobs, piece, last if len(piece) < PIECE else None)
+            is_gone = (yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(piece)), seconds)) is True
+
+
+def check_priority(priority: int) -> None:
+    """Raise `ValueError` if the priority of a job is invalid."""
+    if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
+        raise ValueError(
+            f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
+        )

@@ -1,0 +1,133 @@
+"""Sets and lists quotas for the public API, and warns of those that do harm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from replidict.calls.answers import asking
+from replidict.calls.arguments import text_of, warn_caller
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief
+from replidict.fsm import commands as cmd
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.queries import Quotas, pack_text
+from replidict.options import parse_size
+from replidict.runtime.logging_thread import Logger
+from replidict.status import Quota
+
+logger = Logger(__name__)
+
+NO_KEY_FITS = 260
+"""Every key takes more than this many bytes."""
+
+FEW_KEYS_FIT = 1024
+"""A quota of up to this many bytes probably lacks its unit."""
+
+CROWDED = 0.8
+"""Evicting quotas are always full in the end, so together they should stay below this share of the dict's limit."""
+
+
+def max_bytes_of(value: object) -> int | None:
+    """Return the bytes of a size such as 200e6 or "50MiB", or None for None. Raises `ValueError` if it is invalid."""
+    if value is None:
+        return None
+    with suppress(ValueError):
+        size = parse_size(value) if isinstance(value, str) else value
+        if isinstance(size, int | float) and not isinstance(size, bool) and 1 <= size < 2**63:
+            return int(size)
+    raise ValueError(f"max_bytes={brief(value)}: must be a positive number of bytes, a size such as '50MiB', or None")
+
+
+def set_quota(
+    waiter: Waiter, prefix: str, max_bytes: float | str | None, evict: bool | None, seconds: float, under: str
+) -> Steps[None]:
+    """Set or remove the quota of `under + prefix`. Raises `ValueError` if an argument is invalid."""
+    whole = text_of(under + text_of(prefix, "prefix", 0), "prefix", 0)
+    size = max_bytes_of(max_bytes)
+    if size is not None and size <= NO_KEY_FITS and type(max_bytes) is not int:  # released programs may pass any int
+        raise ValueError(f"max_bytes={brief(max_bytes)}: must be large enough for a key. Add a unit, as in '50MiB'")
+    if evict is not None and type(evict) is not bool:
+        raise ValueError(f"evict={brief(evict)}: must be True or False")
+    if max_bytes is not None and prefix.endswith("*"):
+        warn_caller(f"the prefix {brief(prefix)} of a quota is not a pattern: write {brief(prefix.rstrip('*'))}")
+    if size is not None and evict is None:
+        yield from _warn_if_evicting(waiter, whole, seconds)
+    yield from waiter.write(Prepared(cmd.SetQuota(whole, size, bool(evict)), 32 + len(whole)), seconds)
+    if size is not None and evict:
+        yield from warn_of_size(waiter, whole, seconds)
+
+
+def _warn_if_evicting(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
+    """Warn a caller who changes an evicting quota without `evict=`. Released programs turn eviction off that way."""
+    try:
+        present = yield from listed(waiter, seconds, prefix)
+    except ReadTimeout as error:
+        raise NotCommitted(f"the quota was not set, because the present one could not be read: {error}") from None
+    if any(each.evict and not each.prefix for each in present):
+        warn_caller(
+            f"without evict=True, the quota of {brief(prefix)} stops evicting, and refuses writes once it is full: "
+            "pass evict=True to keep evicting, or evict=False if you mean that"
+        )
+
+
+def warn_of_size(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
+    """Log a warning if a prefix has an evicting quota that is tiny, or that leaves the other keys little room."""
+    try:
+        sizes = {each.prefix: each.max_bytes for each in (yield from listed(waiter, seconds, "", False)) if each.evict}
+    except ReplidictError:
+        return  # the quota is set, so the call must not fail
+    if prefix not in sizes:
+        return
+    limit = waiter.copy.machine.size_limit
+    total = sum(sizes.values())
+    if sizes[prefix] <= FEW_KEYS_FIT:
+        logger.warning(
+            "the quota of %s is only %d bytes, so it evicts nearly every key. Does max_bytes lack a unit, such as MiB?",
+            brief(prefix), sizes[prefix],
+        )  # fmt: skip
+    elif limit is not None and total > CROWDED * limit.bytes:
+        logger.warning(
+            "with the quota of %s, caches may take %s bytes, and the dict's limit is %s. They can crowd out other "
+            "keys, such as sessions, because a full dict evicts nothing: lower max_bytes, or add memory",
+            brief(prefix), f"{total:,}", f"{limit.bytes:,}",
+        )  # fmt: skip
+
+
+def warn_of_evictions(
+    waiter: Waiter,
+    before: Sequence[Quota],
+    action: str,
+    seconds: float,
+    is_affected: Callable[[str], bool] = lambda prefix: True,
+) -> Steps[None]:
+    """Log a warning for each of these quotas that has evicted keys since it was listed. `is_affected` says
+    whether the action may have caused that for a prefix."""
+    counts = {each.prefix: each.evicted for each in before if each.evict}
+    if not counts:
+        return
+    try:
+        present = yield from listed(waiter, seconds, "")
+    except ReplidictError as error:
+        logger.warning("can't tell whether a quota has evicted keys during the %s: %s", action, error)
+        return
+    for quota in present:
+        if (count := quota.evicted - counts.get(quota.prefix, quota.evicted)) > 0 and is_affected(quota.prefix):
+            logger.warning(
+                "the quota of %s has evicted %s of its keys during the %s%s. To get them back, raise it with "
+                "`replidict quota set`, and see `replidict history`",
+                brief(quota.prefix), f"{count:,}", action,
+                ", and will evict more" if quota.used_bytes > quota.max_bytes else "",
+            )  # fmt: skip
+
+
+def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True) -> Steps[tuple[Quota, ...]]:
+    """Return the quotas whose prefixes begin with `under`, sorted, and without that beginning."""
+    if waiter.copy.feature_level.current < cmd.SetQuota.level:
+        yield from waiter.until_readable(seconds)
+        if linearizable:
+            yield from waiter.read_barrier(seconds)
+        if waiter.copy.feature_level.current < cmd.SetQuota.level:
+            return ()  # and a node of release 0.5.0 would not understand the query
+    found = (yield from asking(waiter, Quotas(pack_text(under)), seconds, linearizable)).quotas
+    return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in found if each[0].startswith(under))

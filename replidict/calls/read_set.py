@@ -1,0 +1,418 @@
+"""`ReadSet` records which keys a transaction has read, and makes sure that all its reads see the same state.
+
+Rules:
+
+1. All reads see the state at `revision`. A key that was last written before then can be read without any check.
+2. Any other read moves `revision` up to the present, if none of the earlier reads has changed. After many reads, only
+   those are compared that the watch history names, so that other writes don't cause them all to be compared again.
+3. If one has changed, the transaction is outdated, and can't write any more. It can still read whatever has stayed
+   the same since `revision`, so a transaction that only reads may yet succeed. Any other read raises `Changed`.
+4. Expired keys are hidden before they are removed, and come back if a new leader keeps them. Neither the revisions nor
+   the history show that, so keys that are hidden now, or were at `revision`, always count as written.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, NoReturn
+
+from replidict.calls.keyspace import Keyspace
+from replidict.fsm.key_map import Hiding
+from replidict.fsm.key_range import KeyRange, range_after
+from replidict.fsm.outcomes import Item
+from replidict.fsm.transactions import summaries, summary
+from replidict.fsm.values.equality import canonical_key_of
+from replidict.local_copy.key_ranges import TRIES, Result, in_insertion_order, with_deadline, within_a_step
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.local_copy.watch_history import History, place_of
+
+FEW_KEYS = 32
+"""Up to this many keys are compared faster than the history is searched (rule 2)."""
+
+
+class Changed(BaseException):
+    """Aborts the body of a transaction that would otherwise see two different states of the dict. `except Exception`
+    does not catch it."""
+
+
+class ReadSet:
+    """The keys and ranges of keys that a transaction has read, and whether it depends on the whole dict. All reads
+    see the same state, or raise `Changed`. All keys are full keys."""
+
+    _outdated: list[Hashable] | None = None  # like `changed`, but the body may go on (rule 3)
+    _removed: set[Hashable] | None = None  # the places of the keys that were removed after `revision` (rule 3)
+    _removed_until = 0  # the revision up to which `_removed` is complete
+    _range_work = 0  # comparing all ranges takes about as long as comparing this many keys
+
+    def __init__(self, keyspace: Keyspace, history: History | None) -> None:
+        """`keyspace` is that of the whole dict. `history` is None if the copy doesn't record its changes."""
+        machine = keyspace.machine
+        self._keyspace = keyspace
+        self._machine = machine
+        self._history = history
+        self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
+        self._by_place: dict[Hashable, Hashable] = {}  # the keys in `_seen` that are not str (see `equality`)
+        self.changed: list[Hashable] | None = None
+        """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
+        list means that only other keys have changed, but the transaction depends on their range or on all keys."""
+        self.revision = machine.settled
+        """The revision of the state that all reads see."""
+        self._readable = machine.readable
+        self.whole = False
+        """Whether the transaction depends on the whole dict."""
+        self.ranges: dict[KeyRange, tuple[int, int]] = {}
+        """The `summary` of each range on which the transaction depends. Empty if it depends on the whole dict."""
+        self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
+
+    @property
+    def has_read(self) -> bool:
+        """Whether anything was read."""
+        return self.whole or bool(self._seen or self.ranges)
+
+    @property
+    def keys(self) -> Collection[Hashable]:
+        """The keys that were read individually."""
+        return self._seen.keys()
+
+    @property
+    def checks(self) -> list[tuple[bytes, int | None]]:
+        """A pair for each key that was read: the encoded key, and the revision that wrote its value. The revision is
+        None if the key was absent."""
+        return [(seen, None) if isinstance(seen, bytes) else (seen.key, seen.revision) for seen in self._seen.values()]
+
+    def depends_on(self, key: Hashable) -> bool:
+        """Whether a write to this key would conflict with the reads so far."""
+        return self.whole or key in self._seen or any(each.among([key]) for each in self.ranges)
+
+    def depends_on_prefix(self, prefix: str) -> bool:
+        """Whether writes to the keys with this prefix may conflict with the reads so far."""
+        if self.whole or not prefix:
+            return self.has_read
+        overlaps = any(each.prefix.startswith(prefix) or prefix.startswith(each.prefix) for each in self.ranges)
+        return overlaps or bool(KeyRange(prefix).among(self._seen))
+
+    def is_present(self, key: Hashable) -> bool | None:
+        """Whether a key exists, or None if only the node could tell. This doesn't count as a read."""
+        if (seen := self._seen.get(key)) is not None:
+            return not isinstance(seen, bytes)
+        if self._keyspace.query_for(key) is not None:
+            return None
+        return self._machine.find(key) is not None
+
+    def stale(self) -> bool:
+        """Whether others have changed anything that the transaction has read, as far as this copy knows."""
+        if self.changed is None:
+            self._advance()
+            self.changed = self._outdated
+        return self.changed is not None
+
+    def explains_error(self) -> bool:
+        """Like `stale`, for a body that has failed. This may take the time to ask the node."""
+        return self.stale()
+
+    def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Wait until `stale` knows of every write that was acknowledged before this call."""
+        return waiter.read_barrier(seconds)
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item of a key, or None."""
+        if self._copies and (copy := self.copy_with(key if isinstance(key, str) else "")) is not None:
+            return copy.get(key)
+        if type(key) is str and type(self._readable) is not Hiding:
+            item = self._machine.find(key)
+            if item is not None and item.revision <= self.revision and self._seen.setdefault(key, item) is item:
+                return item  # rule 1
+        encoded = self.found(key)
+        if encoded is None:
+            return None
+        if (seen := self._seen.get(key)) is not None:
+            return None if isinstance(seen, bytes) else seen
+        item = self._find_new(key)
+        self._seen[key] = encoded if item is None else item
+        if type(key) is not str:
+            self._by_place[canonical_key_of(key)] = key
+        return item
+
+    def _find_new(self, key: Hashable) -> Item | None:
+        """Look up a key that the transaction has not read before."""
+        machine = self._machine
+        item = machine.find(key)
+        if self._is_older(key, item) or self._is_at_rest():
+            return item
+        if self._outdated is None:
+            item = self._advance_with(lambda: machine.find(key))
+        if self._outdated is None or self._is_older(key, item):
+            return item
+        if item is not None or (removed := self._removals()) is None or canonical_key_of(key) in removed:
+            self._abort()
+        return None
+
+    def _is_older(self, key: Hashable, item: Item | None) -> bool:
+        """Whether an item that was just found was already there at `revision` (rules 1 and 4)."""
+        if item is None or item.revision > self.revision:
+            return False
+        hidden = _hidden_in(self._readable)
+        return not hidden or canonical_key_of(key) not in hidden
+
+    def deadline(self, key: Hashable, item: Item) -> int | None:
+        """Return the time on the cluster's clock at which an item that was read expires, or None if it is permanent."""
+        present, deadline = with_deadline(self._machine, self._machine.find, key)
+        if present is None or present.revision != item.revision:
+            self._abort()
+        return deadline
+
+    def encoded(self, key: Hashable) -> bytes:
+        """Encode a key. Raises `EncodingError` if it can't be stored as a key."""
+        seen = self._seen.get(key) if type(key) is str else None  # 1 and 1.0 are equal, but are encoded differently
+        if seen is None:
+            return self._keyspace.encode(key)
+        return seen if isinstance(seen, bytes) else seen.key
+
+    def found(self, key: Hashable) -> bytes | None:
+        """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
+        return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
+
+    def copy_with(self, prefix: str) -> Mapping[Hashable, Item] | None:
+        """Return a copy that `everything` has made and that has all keys with this prefix, or None."""
+        for under, copy in self._copies.items():
+            if prefix.startswith(under):
+                return copy
+        return None
+
+    def everything(self, prefix: str) -> Mapping[Hashable, Item]:
+        """Return a copy of the dict, or of a part that has all keys with this prefix. Later reads use the same copy."""
+        copy = self.copy_with(prefix)
+        if copy is not None:
+            return copy
+        if prefix:
+            copy = in_insertion_order(self.page(prefix, None, None))
+        else:
+            copy = self._copy_all()
+            self.whole = True
+        self._copies[prefix] = copy
+        return copy
+
+    def _copy_all(self) -> Mapping[Hashable, Item]:
+        self._widen()
+        return self._read(self._machine.copy)
+
+    def _widen(self) -> None:
+        """Make a transaction that depends on ranges depend on the whole dict instead."""
+        if self.ranges:
+            self._confirm()
+            self.ranges = {}
+            self.whole = True
+
+    def _confirm(self) -> None:
+        if self.stale():
+            raise Changed
+
+    def _abort(self) -> NoReturn:
+        """End a body that was about to see a second state of the dict."""
+        if not self.stale():
+            self.changed = []
+        raise Changed
+
+    def count(self, present: Mapping[Hashable, bool]) -> int:
+        """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
+        whether the key now exists."""
+        machine = self._machine
+        self._widen()
+        count = self._read(
+            lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
+        )
+        self.whole = True
+        return count
+
+    def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`. The
+        transaction then depends on the range that they cover or, if that is not possible, on the whole dict."""
+        if limit == 0:
+            return []
+        is_part = bool(prefix) or limit is not None
+        if is_part and not self.whole:
+            return self._page_of_range(prefix, after, limit, reverse)
+        self._widen()
+        # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
+        readable = self._machine.readable
+        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
+        same = revision == self.revision and self._machine.readable is self._readable
+        if not same and self.whole:
+            self._abort()
+        if not same and self._seen:
+            return self._page_of_copy(after, reverse)  # a copy can be compared, however busy the dict is
+        self.revision = revision
+        self._readable = readable
+        self.whole = True
+        return found
+
+    def _page_of_copy(self, after: str | None, reverse: bool) -> list[tuple[str, Any]]:
+        items = self.everything("")
+        return [(key, items[key]) for key in sorted(range_after("", after, reverse).among(items), reverse=reverse)]
+
+    def _page_of_range(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
+        is_first = not self.has_read
+        readable = self._machine.readable
+        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
+        keys = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
+        if len(found) == limit:
+            last = found[-1][0]
+            keys = keys._replace(first=last) if reverse else keys._replace(behind=last + "\0")
+        seen = summary([item for _, item in found])
+        if self.ranges.setdefault(keys, seen) != seen:
+            self._abort()
+        self._range_work += FEW_KEYS + len(found)
+        if is_first:
+            self.revision = revision
+            self._readable = readable
+        else:
+            self._confirm_range(keys, revision if limit is None else None)
+        if not is_storable(keys):
+            self._widen()
+        return found
+
+    def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
+        """Raise `Changed` unless the range that was just read fits the earlier reads. `revision` is the one at which it
+        was read, if a node would report that exactly."""
+        self._advance()
+        if self._outdated is not None:
+            _, newest = self.ranges[keys]
+            if newest > self.revision or (removed := self._removals()) is None or keys.among(removed):
+                self._abort()
+
+    def _read(self, read: Callable[[], Result]) -> Result:
+        """Call `read`, and return its result. Raises `Changed` if anything that the transaction read earlier has
+        changed since then."""
+        found = self._advance_with(read)
+        if self._outdated is not None:
+            self._abort()
+        return found
+
+    def changed_since(self, earlier: ReadSet) -> list[Hashable] | None:
+        """Return what an earlier run of the same body has also read, but in another state. The result is as for
+        `changed`."""
+        before = dict(earlier.checks)
+        checks = zip(self._seen, self.checks, strict=True)
+        keys = [key for key, (encoded, revision) in checks if before.get(encoded, revision) != revision]
+        return keys if keys or any(earlier.ranges.get(at, seen) != seen for at, seen in self.ranges.items()) else None
+
+    # -- comparing with the present -----------------------------------------------------------------------------------
+
+    def _is_at_rest(self) -> bool:
+        """Whether the dict still is in the state that the transaction sees."""
+        machine = self._machine
+        return machine.revision == machine.settled == self.revision and machine.readable is self._readable
+
+    def _advance(self) -> None:
+        """Move `revision` up to the present, or find that the transaction is outdated (rule 2)."""
+        if self._outdated is None and not self._is_at_rest():
+            self._advance_with(lambda: None)
+
+    def _advance_with(self, read: Callable[[], Result]) -> Result:
+        """Like `_advance`, but also call `read` at the moment of the comparison, and return its result.
+
+        Comparing many reads can take longer than the pauses of a busy writer, so the last attempt uses a copy.
+        """
+        machine = self._machine
+        is_quick = len(self._seen) <= FEW_KEYS and not self.ranges
+        compared = self.revision
+        for _ in itertools.count() if is_quick else range(TRIES):
+            settled = machine.settled
+            revision = machine.revision
+            readable = machine.readable
+            found = read()
+            changed = self._compare(None if is_quick else self._written_after(compared))
+            is_one_moment = machine.revision == revision and machine.readable is readable
+            if changed is not None or (is_one_moment and (settled == revision or not self.ranges)):
+                break
+            compared = settled
+        else:
+            settled, (readable, found, copy) = within_a_step(
+                machine, lambda: (machine.readable, read(), machine.copy())
+            )
+            changed = self._compare_with(copy, settled)
+        if changed is not None:
+            self._outdated = changed
+        elif self._outdated is None:
+            self.revision = settled
+            self._readable = readable
+        return found
+
+    def _compare(self, written: Collection[Hashable] | None) -> list[Hashable] | None:
+        """Return what has changed since it was read, as for `changed`. `written` has the places of all keys that may
+        have changed, or is None if they are not known."""
+        if self._is_at_rest():
+            return None
+        keys: Iterable[Hashable] = self._seen
+        ranges: Iterable[KeyRange] = self.ranges
+        if written is not None:
+            keys = [key for place in written if (key := self._by_place.get(place, place)) in self._seen]
+            ranges = _ranges_with(written, self.ranges)
+        changed = self._changed_keys(keys, self._machine.find)
+        if changed or self.whole or not all(self._keyspace.has_summary(each, self.ranges[each]) for each in ranges):
+            return changed
+        return None
+
+    def _compare_with(self, items: Mapping[Hashable, Item], revision: int) -> list[Hashable] | None:
+        """Like `_compare`, for a copy of the dict at this revision."""
+        changed = self._changed_keys(self._seen, items.get)
+        if changed or (self.whole and revision != self.revision):
+            return changed
+        return [] if self.ranges and summaries(items, self.ranges) != [*self.ranges.values()] else None
+
+    def _changed_keys(self, keys: Iterable[Hashable], find: Callable[[Hashable], Item | None]) -> list[Hashable]:
+        changed = []
+        for key in keys:
+            seen = self._seen[key]
+            present = find(key)
+            if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
+                changed.append(key)
+        return changed
+
+    def _written_after(self, revision: int) -> Collection[Hashable] | None:
+        """Return the places of the keys that have changed after a revision. Returns None if they are not known, or if
+        it is faster to compare all reads."""
+        most = len(self._seen) + self._range_work
+        changes = None if self._history is None else self._history.changes_after(revision, most)
+        return None if changes is None else dict.fromkeys([*map(place_of, changes), *self._hidden()])
+
+    def _removals(self) -> Collection[Hashable] | None:
+        """Return the places of the keys that were removed after `revision`, or None if they are not known. The
+        transaction must be outdated, so that `revision` stays as it is."""
+        if self._removed is None:
+            self._removed = set()
+            self._removed_until = self.revision
+        self._removed.update(self._hidden())
+        if self._history is None:
+            return None
+        complete_until = self._history.newest  # of a later revision, the history may have only some changes so far
+        changes = self._history.changes_after(self._removed_until)
+        if changes is None:
+            return None
+        self._removed.update(place_of(each) for each in changes if each.value is None)
+        self._removed_until = max(self._removed_until, complete_until)
+        return self._removed
+
+    def _hidden(self) -> Iterable[Hashable]:
+        """Return the places of the keys that are hidden now, or were at `revision` (rule 4)."""
+        return itertools.chain(_hidden_in(self._machine.readable), _hidden_in(self._readable))
+
+
+def _hidden_in(readable: object) -> Collection[Hashable]:
+    """Return the places of the expired keys that a `KeyMap.readable` hides."""
+    return readable.hidden if type(readable) is Hiding else ()
+
+
+def _ranges_with(places: Collection[Hashable], ranges: Collection[KeyRange]) -> Sequence[KeyRange]:
+    """Return the ranges that contain any of these keys."""
+    prefixes = tuple(map(attrgetter("prefix"), ranges))
+    near = [place for place in places if type(place) is str and place.startswith(prefixes)]
+    return [each for each in ranges if each.among(near)] if near else []
+
+
+def is_storable(keys: KeyRange) -> bool:
+    """Whether a command can contain this range. UTF-8 has no encoding for lone surrogates."""
+    text = keys.prefix + keys.first + (keys.behind or "")
+    return text.isascii() or not any("\ud800" <= each <= "\udfff" for each in text)

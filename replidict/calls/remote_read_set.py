@@ -1,0 +1,214 @@
+"""The reads of a transaction in a process that copies only some keys.
+
+Rules:
+
+1. As long as a transaction reads only copied keys, it needs no node.
+2. After that, the node checks that a new read fits the earlier ones. A few earlier reads are sent along with each
+   query. Many are only sent, in a query of their own, if the revisions don't show that the new read fits.
+3. A coroutine's transaction can't wait in its body. So `Answers` ends the body, which runs again with the answer.
+   If a copied key that it had read has changed meanwhile, the answer is of no use. That counts as a conflict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.read_set import Changed, ReadSet, is_storable
+from replidict.errors import ReplidictError, counted
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.values.codec import decode_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import within_a_step
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.effects import Answer
+from replidict.messages.queries import Expected, Find, Query, encode_query
+
+FEW = 64
+"""Up to this many earlier reads are sent along with each query (rule 2)."""
+
+
+class Unanswered(BaseException):
+    """Ends the body of a coroutine's transaction, which needs the answer to `query`. `except Exception` does not catch
+    it."""
+
+    def __init__(self, query: Query) -> None:
+        super().__init__()
+        self.query = query
+
+
+class Answers:
+    """The answers for the runs of a body that belong to one attempt (rule 3)."""
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, Answer] = {}
+        self.missing: Query | None = None
+        """The query that has ended the body, or None."""
+        self._reads: ReadSet | None = None  # those of the previous run
+
+    def ask(self, query: Query, seconds: float | None = None) -> Answer:
+        """Return the answer to a query, or raise `Unanswered`."""
+        answer = self._known.get(encode_query(query))
+        if answer is None:
+            self.missing = self.missing or query
+            raise Unanswered(query)
+        return answer
+
+    def changed_between_runs(self, reads: ReadSet) -> list[Hashable] | None:
+        """Take the reads of a run that was ended, and compare them with those of the previous run. The result is as for
+        `ReadSet.changed`."""
+        earlier = self._reads
+        self._reads = reads
+        return None if earlier is None else reads.changed_since(earlier)
+
+    def fetch(self, waiter: Waiter, seconds: float, is_late: bool) -> Steps[None]:
+        """Get the missing answer within `seconds`. If the transaction `is_late`, it gets only a few answers, so that a
+        body that reads new keys in each run comes to an end."""
+        query = self.missing
+        self.missing = None
+        assert query is not None
+        if is_late and len(self._known) >= FEW:
+            raise ReplidictError(
+                f"this transaction ran out of time after reading {counted(len(self._known), 'uncopied key')}, and "
+                "nothing was written. Its function runs again for each such key, so it must read the same keys each "
+                "time, and not too many: choose random keys outside of it, or add their prefix to copy="
+            )
+        self._known[encode_query(query)] = yield from waiter.ask(query, seconds)
+
+
+class RemoteReadSet(ReadSet):
+    """A `ReadSet` for a partial copy."""
+
+    def __init__(self, copy: DictCopy, keyspace: Keyspace) -> None:
+        super().__init__(keyspace, copy.mirrored_changes)
+        self._copy = copy
+        self._needs_node = False  # rule 1
+        self._has_caught_up = False
+
+    @override
+    def stale(self) -> bool:
+        """Once the node is needed, this only says what it has reported."""
+        if self._needs_node and self._outdated is None:
+            return self.changed is not None
+        return super().stale()
+
+    @override
+    def explains_error(self) -> bool:
+        if self._needs_node and self.has_read and not self._has_caught_up:
+            with suppress(Changed, ReplidictError):
+                self._confirm()
+        return self.stale()
+
+    @override
+    def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        self._has_caught_up = True
+        if self._needs_node and not self.stale():
+            answer = yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)
+            self._note(answer)
+        else:  # even if this run is stale, the next one relies on the barrier
+            yield from super().catch_up(waiter, seconds)
+
+    @override
+    def find(self, key: Hashable) -> Item | None:
+        is_copied = self._copy.copies(key)
+        machine = self._machine
+        if not is_copied and self._copies:  # a listing lacks the keys that may not be read
+            self._copy.check_access(Touch("key", key, writes=False))
+        if (is_copied and not self._needs_node) or self.copy_with(key if isinstance(key, str) else "") is not None:
+            return super().find(key)
+        if (encoded := self.found(key)) is None:
+            return None
+        if (seen := self._seen.get(key)) is not None:
+            return None if isinstance(seen, bytes) else seen
+        self._needs_node = True
+        if is_copied:
+            revision, item = within_a_step(machine, lambda: machine.find(key))
+            is_exact = revision == machine.revision
+        else:
+            is_checked = len(self._seen) <= FEW and self._outdated is None
+            answer = self._checked([encoded]) if is_checked else self._keyspace.ask(Find([encoded]))
+            revision = answer.revision
+            item = next(iter(answer.rows), None)
+            is_exact = True
+        self._seen[key] = encoded if item is None else item
+        is_older = item is not None and item.revision <= self.revision <= revision
+        if not (is_older or (is_exact and revision == self.revision)):
+            self._confirm()
+        return item
+
+    @override
+    def deadline(self, key: Hashable, item: Item) -> int | None:
+        return self._copy.deadline_of(item)
+
+    @override
+    def count(self, present: Mapping[Hashable, bool]) -> int:
+        added = sum(there - (self.find(key) is not None) for key, there in present.items())
+        self._needs_node = True
+        count = self._confirmed().count
+        self.ranges = {}
+        self.whole = True
+        return count + added
+
+    @override
+    def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        if prefix or limit is not None:
+            self._needs_node = self._needs_node or not self._copy.copies(prefix)
+            return super().page(prefix, after, limit, reverse)
+        return self._page_of_copy(after, reverse)
+
+    @override
+    def _copy_all(self) -> Mapping[Hashable, Item]:
+        self._needs_node = True
+        revision, items = self._keyspace.fetch_all()
+        if revision != self.revision and (changed := self._compare_with(items, revision)) is not None:
+            self.changed = changed
+            raise Changed
+        self.revision = revision
+        self.ranges = {}
+        return items
+
+    @override
+    def _confirm(self) -> None:
+        if not self._needs_node:
+            super()._confirm()
+        else:
+            self._confirmed()
+
+    @override
+    def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
+        if not self._needs_node:
+            super()._confirm_range(keys, revision)
+        elif revision != self.revision or not self._is_at_rest():
+            self._confirmed()
+
+    def _confirmed(self) -> Answer:
+        """Have the node check the reads so far, and return its answer. Raises `Changed` if they are outdated."""
+        if not self.stale():
+            answer = self._checked([])
+            if not self.stale():
+                return answer
+        raise Changed
+
+    def _checked(self, keys: list[bytes]) -> Answer:
+        """Ask the node for these encoded keys, and have it check the reads so far."""
+        answer = self._keyspace.ask(Find(keys, self._expected() if self.has_read else None))
+        self._note(answer)
+        return answer
+
+    def _note(self, answer: Answer) -> None:
+        """Record whether the earlier reads were still valid at the revision of an answer."""
+        if answer.changed is None:
+            self.revision = answer.revision
+        else:
+            self._outdated = [*map(decode_key, answer.changed)]
+
+    def _expected(self) -> Expected:
+        if self.whole or not all(map(is_storable, self.ranges)):
+            return Expected(self.checks, self.revision)
+        return Expected(self.checks, None, [(keys, *seen) for keys, seen in self.ranges.items()])

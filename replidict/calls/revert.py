@@ -1,0 +1,329 @@
+"""Makes the keys of a view equal to those of an earlier state, with ordinary writes.
+
+Rules:
+
+1. Values are compared and written as bytes, so neither a codec nor a type can change them.
+2. A key that has a lease now is left alone. One that had a lease, or would have expired by now, is never written: if
+   it has another value now, it is deleted. Any other key gets its old deadline back. A job that is written gets its
+   priority, delay, attempts and name.
+3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
+   command is small, so that it holds up no other write.
+4. The present values are read a few at a time and not kept, so that only the earlier state has to fit into memory.
+5. Quotas stay as they are. If the result would exceed one that evicts, nothing is written.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator
+from itertools import islice
+from typing import NamedTuple
+
+from replidict.calls import quotas
+from replidict.calls.answers import asking
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.operations import CHECKED_BYTES, EXPIRING_BYTES, Modifiers
+from replidict.calls.queues import adopting
+from replidict.errors import DictFull, ReplidictError, brief, counted
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.access.work import weight_of
+from replidict.fsm.outcomes import Item, compact_key
+from replidict.fsm.queues import DIGITS, JOB_BYTES, is_numbered
+from replidict.fsm.size.quotas import Account, QuotaRow, QuotaTable
+from replidict.fsm.size.weights import Weights, weights_at
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import without_label
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import Steps, Waiter
+from replidict.messages.effects import Row
+from replidict.messages.queries import Count, Find, Pairs, pack_text
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.logging_thread import Logger
+from replidict.status import Quota
+
+logger = Logger(__name__)
+
+KEYS_AT_ONCE = 1000
+"""How many keys one command may have."""
+
+BYTES_AT_ONCE = 256 * 1024
+"""How many bytes one command may have."""
+
+READ_BYTES = 2 * 1024 * 1024
+"""About how many bytes of values are read at a time."""
+
+UNKNOWN_BYTES = 64 * 1024
+"""The least size that is assumed for a value that has changed."""
+
+COUNT_TRIES = 5
+
+SLACK_MS = 2000
+"""Deadlines that are this close count as equal. One that `revert` has written is late by the duration of that write."""
+
+
+class Reverted(NamedTuple):
+    """How many keys `revert` has written or, in a dry run, would write.
+
+    Attributes:
+        added: The keys that were missing, and are back.
+        changed: The keys that have their earlier value or ttl again.
+        deleted: The keys that were deleted, because they didn't exist then, or their value can't come back.
+    """
+
+    added: int
+    changed: int
+    deleted: int
+
+
+class Deviation(NamedTuple):
+    """A key that differs."""
+
+    key: bytes
+    """The encoded full key."""
+    then: Item | None
+    """What to write, or None to delete the key."""
+    now: int | None
+    """The key's present revision, or None if it is absent."""
+    shrinks: bool = False
+    """Whether the key gets a smaller value."""
+
+
+class Reverting:
+    """One call of `revert`. Run `compare` first, and then `write`."""
+
+    def __init__(self, keyspace: Keyspace, past: StateMachine, past_now: Callable[[], int]) -> None:
+        """`past_now` returns the present time on the clock of `past`, in milliseconds."""
+        self._keyspace = keyspace
+        self._past = past
+        self._past_now = past_now
+        self.differences: list[Deviation] = []
+        self.revision = 0
+        """The dict's revision when the comparison began."""
+
+    def compare(self, waiter: Waiter, seconds: float) -> Steps[Reverted]:
+        """Find the keys that differ."""
+        self._keyspace.check_access(Touch("prefix", self._keyspace.prefix, writes=False))
+        prefix = self._keyspace.prefix
+        after = None
+        self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
+        unseen = {
+            key: item
+            for key, item in self._past.items.items()
+            if not prefix or (type(key) is str and key.startswith(prefix))
+        }
+        while True:
+            page = Pairs(pack_text(prefix), after, KEYS_AT_ONCE, values=False)
+            rows = (yield from asking(waiter, page, seconds)).rows
+            yield from self._compare_rows(waiter, rows, unseen, seconds)
+            if len(rows) < KEYS_AT_ONCE:
+                break
+            after = pack_text(str(canonical_key(rows[-1].key)))
+        if not prefix:
+            yield from self._compare_rows(waiter, (yield from _rows_of_other_keys(waiter, seconds)), unseen, seconds)
+        now = self._past_now()
+        found = self.differences
+        found += (Deviation(item.key, item, None) for item in unseen.values() if self._can_come_back(item, now))
+        found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
+        added = sum(each.now is None for each in found)
+        deleted = sum(each.then is None for each in found)
+        return Reverted(added, len(found) - added - deleted, deleted)
+
+    def _compare_rows(
+        self, waiter: Waiter, rows: list[Row], unseen: dict[Hashable, Item], seconds: float
+    ) -> Steps[None]:
+        """Compare present keys, whose rows have no values, and remove them from `unseen`."""
+        give_up_if_cancelled()
+        keys: list[bytes] = []
+        size = 0
+        for key, row in zip(canonical_keys([row.key for row in rows]), rows, strict=True):
+            if (item := unseen.get(key)) is not None:
+                keys.append(row.key)
+                least = READ_BYTES // KEYS_AT_ONCE if row.revision == item.revision else UNKNOWN_BYTES
+                size += max(len(item.value), least * weight_of(row.key))
+            elif row.lease is None:
+                self.differences.append(Deviation(row.key, None, row.revision))
+            if keys and (size >= READ_BYTES or row is rows[-1]):
+                yield from self._compare_values(waiter, keys, unseen, seconds)
+                keys = []
+                size = 0
+
+    def _compare_values(
+        self, waiter: Waiter, keys: list[bytes], unseen: dict[Hashable, Item], seconds: float
+    ) -> Steps[None]:
+        rows = (yield from asking(waiter, Find(keys), seconds)).rows
+        now = self._past_now()  # both clocks are read at one moment, however long the query took
+        ahead = waiter.copy.cluster_clock.now() - now
+        for row in rows:
+            item = unseen.pop(canonical_key(row.key))
+            if row.lease is not None:
+                continue
+            deadline = self._past.coordination.leases.deadline(item.position)
+            is_redated = row.wall_ms != self._wall_deadline(waiter, item)
+            if not self._can_come_back(item, now):
+                if not _same_value(item, row):
+                    self.differences.append(Deviation(row.key, None, row.revision))
+            elif is_redated or not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
+                self.differences.append(Deviation(item.key, item, row.revision, len(item.value) < len(row.value)))
+
+    def _wall_deadline(self, waiter: Waiter, item: Item) -> int:
+        """Return the wall-clock deadline of an earlier key, or 0 if it had none or the cluster can't keep it."""
+        return self._past.coordination.leases.wall_deadline(item.position) if waiter.copy.keeps_wall_deadlines else 0
+
+    def _can_come_back(self, item: Item, now: int) -> bool:
+        """Whether an earlier key had no lease, and would not have expired by `now` (rule 2)."""
+        leases = self._past.coordination.leases
+        expiring = leases.expiring.get(item.position)
+        return expiring is None or (expiring.lease is None and (leases.deadline(item.position) or 0) > now)
+
+    def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
+        """Write the differences. `seconds` is the timeout of each command."""
+        self._keyspace.check_access(Touch("prefix", self._keyspace.prefix))
+        before = yield from quotas.listed(waiter, seconds, "")
+        if shortage := (yield from self._shortage(waiter, before, seconds)):
+            raise DictFull(f"nothing was reverted, because {shortage}")
+        done = 0
+        total = len(self.differences)
+        try:
+            for part, size in self._parts():
+                give_up_if_cancelled()
+                yield from self._write_part(waiter, part, size, seconds)
+                done += len(part)
+                progress(done / total)
+        except ReplidictError as error:
+            if done:
+                error.add_note(
+                    f"{done:,} of {counted(total, 'key was', 'keys were')} reverted before that. "
+                    "It is safe to revert again"
+                )
+            raise
+        written = [quota for quota, _ in self._by_evicting_quota(waiter, before)]
+        yield from quotas.warn_of_evictions(waiter, written, "revert", seconds)  # others may have taken the room
+
+    def rehearse(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """For a dry run, log a warning if `write` would refuse to evict keys."""
+        present = yield from quotas.listed(waiter, seconds, "")
+        if shortage := (yield from self._shortage(waiter, present, seconds)):
+            logger.warning("this revert would be refused, because %s", shortage)
+
+    def _by_evicting_quota(self, waiter: Waiter, present: tuple[Quota, ...]) -> list[tuple[Quota, list[Deviation]]]:
+        """Return the evicting quotas under which values are to be written, each with its differences."""
+        if not any(each.evict for each in present):
+            return []
+        accounts = {Account(each.prefix, QuotaRow(each.max_bytes, each.evict)): each for each in present}
+        table = QuotaTable(accounts, self._past.coordination, waiter.copy.feature_level.current)
+        groups = defaultdict(list)
+        for each in self.differences:
+            if (account := table.account_of(canonical_key(each.key))) and account.row.evict:
+                groups[account].append(each)
+        return [(accounts[account], group) for account, group in groups.items() if any(each.then for each in group)]
+
+    def _shortage(self, waiter: Waiter, present: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
+        """Describe an evicting quota that the result would exceed, if there is one (rule 5)."""
+        weights = weights_at(waiter.copy.feature_level.current)
+        at_once = READ_BYTES // UNKNOWN_BYTES
+        for quota, group in self._by_evicting_quota(waiter, present):
+            needed = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
+            replaced = (each.key for each in group if each.now is not None)
+            while needed > quota.max_bytes and (keys := [*islice(replaced, at_once)]):
+                give_up_if_cancelled()
+                rows = (yield from asking(waiter, Find(keys), seconds)).rows
+                needed -= sum(self._size_now(row, weights) for row in rows)
+            if needed > quota.max_bytes:
+                return (
+                    f"the keys that begin with {brief(quota.prefix)} would need {needed:,} bytes, so some would be "
+                    f"evicted: raise the quota of {quota.max_bytes:,} bytes with `replidict quota set`, or delete keys"
+                )
+        return None
+
+    def _size_then(self, item: Item, weights: Weights) -> int:
+        coordination = self._past.coordination
+        size = weights.weigh([item]) + weights.expiry * (item.position in coordination.leases.expiring)
+        job = coordination.queues.jobs.get(item.position)
+        return size + JOB_BYTES + job.text_bytes if job else size
+
+    def _size_now(self, row: Row, weights: Weights) -> int:
+        """Return at least how much room a present key takes. Its row doesn't have the details of a job."""
+        key = str(canonical_key(row.key))
+        size = weights.key(compact_key(key, row.key)) + len(row.value) + weights.expiry * (row.deadline is not None)
+        is_job = key[:-DIGITS] in self._past.coordination.queues.indexes and is_numbered(key)
+        return size + JOB_BYTES if is_job else size
+
+    def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
+        most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
+        part: list[Deviation] = []
+        size = 0
+        keys = 0
+        for each in self.differences:
+            length = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + (len(each.then.value) if each.then else 0)
+            weight = weight_of(each.key)  # so that a token may send each part
+            if part and (keys + weight > KEYS_AT_ONCE or size + length > most or bool(each.then) != bool(part[0].then)):
+                yield part, size
+                part = []
+                size = 0
+                keys = 0
+            part.append(each)
+            size = size + length
+            keys = keys + weight
+        if part:
+            yield part, size
+
+    def _write_part(self, waiter: Waiter, part: list[Deviation], size: int, seconds: float) -> Steps[None]:
+        checks = [(each.key, each.now) for each in part]
+        series = self._past.coordination.queues.series
+        written = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
+        for prefix in dict.fromkeys(key[:-DIGITS] for key in written if type(key) is str):
+            if prefix in series:  # the stream or queue may have been destroyed since
+                yield from adopting(waiter, prefix, series[prefix].jobs, seconds)
+        while part:
+            writes = [write for each in part for write in self._writes(waiter, each)]
+            changed = yield from waiter.write(Prepared(cmd.Transact(checks, writes), size), seconds)
+            if not isinstance(changed, list):
+                return
+            # Others have written these keys meanwhile, and may have given them a lease.
+            rows = (yield from asking(waiter, Find(changed), seconds)).rows
+            leased = {canonical_key(row.key) for row in rows if row.lease is not None}
+            part = [each for each in part if canonical_key(each.key) not in leased]
+            checks = []
+
+    def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
+        item = difference.then
+        coordination = self._past.coordination
+        if item is None:
+            yield cmd.Delete(difference.key)
+            return
+        deadline = coordination.leases.deadline(item.position)
+        job = coordination.queues.jobs.get(item.position)
+        if job is not None and difference.now is not None:
+            yield cmd.Delete(item.key)  # or the job that has this number now would keep its state
+        ttl_ms = None if deadline is None else max(deadline - self._past_now(), 1)
+        yield Modifiers(ttl_ms, wall_ms=self._wall_deadline(waiter, item)).storing(item.key, item.value)
+        if job is not None:
+            rest_ms = max(job.due - self._past_now(), 0) if job.state == "delayed" else 0
+            yield cmd.ImportJob(
+                job.prefix, job.number, job.priority, rest_ms, job.attempts, job.failed, job.unique, job.error
+            )
+
+
+def _rows_of_other_keys(waiter: Waiter, seconds: float) -> Steps[list[Row]]:
+    """Return the keys that are not strings, without values. No query has pages of those, so all keys have to be listed,
+    unless counting shows that there are none."""
+    for _ in range(COUNT_TRIES):
+        before = yield from asking(waiter, Find([]), seconds)
+        strings = yield from asking(waiter, Count(b""), seconds)
+        after = yield from asking(waiter, Find([]), seconds)
+        if before.revision == after.revision and strings.count == after.count:
+            return []
+    rows = (yield from asking(waiter, Pairs(None, values=False), seconds)).rows
+    return [row for row in rows if type(canonical_key(row.key)) is not str]
+
+
+def _same_value(item: Item, row: Row) -> bool:
+    """Below feature level 4, a write loses its label."""
+    return item.value == row.value or without_label(item.value) == row.value
+
+
+def _same_deadline(then: int | None, now: int | None, ahead: int) -> bool:
+    """`ahead` is by how many milliseconds the clock of `now` is ahead of the clock of `then`."""
+    return then == now or (then is not None and now is not None and abs(now - ahead - then) <= SLACK_MS)

@@ -1,0 +1,168 @@
+"""Answers the queries of a token's holder, with only what it may read.
+
+Rules:
+
+1. A query that is not in `TOUCHES` is refused, and so is one that names a key, queue, stream or lock that the token may
+   not read. A query for a prefix is answered as if the dict had only what the token may read.
+2. An answer doesn't show the numbers of leases and requests. A member counts its leases upwards, so a token's holder
+   could otherwise take the number of another program's next lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from replidict.calls.answers import answer_to, row_of
+from replidict.fsm.access.arguments import RANGES_MAX
+from replidict.fsm.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, as_seen_by
+from replidict.fsm.access.rights import Access, Touch
+from replidict.fsm.access.touches import key_touch, nothing, only_trusted
+from replidict.fsm.access.work import count_keys
+from replidict.fsm.key_range import range_after
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import TRIES
+from replidict.local_copy.usage import sum_usage
+from replidict.messages import queries as q
+from replidict.messages.effects import Answer, Row
+from replidict.runtime.long_work import paced_by_size
+
+
+def _keys(query: q.Find) -> Iterable[Touch]:
+    checked = [] if query.expected is None else [key for key, _ in query.expected.checks]
+    if count_keys(keys := [*query.keys, *checked]) > QUERY_KEYS_MAX:
+        raise ValueError(TOO_MANY_KEYS)
+    return (key_touch(key, writes=False) for key in paced_by_size(keys))
+
+
+def _entries(query: Any) -> list[Touch]:
+    return [Touch("entries", query.prefix, writes=False)]
+
+
+def _lock(query: q.Holders) -> list[Touch]:
+    return [] if query.name is None else [Touch("lock", query.name, writes=False)]
+
+
+def _queue(query: q.CountJobs) -> list[Touch]:
+    return [] if query.nested else [Touch("entries", q.unpack_text(query.prefix), writes=False)]
+
+
+def check_query(access: Access, query: q.Query) -> None:
+    """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if it exceeds a limit."""
+    if type(query) not in TOUCHES:
+        access.check(Touch("cluster", f"use the query {type(query).__name__}"))
+    for touch in TOUCHES[type(query)].touches(query):
+        access.check(touch)
+    for field in query.__struct_fields__:
+        if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
+            raise ValueError(f"the {field} of {type(query).__name__} is out of range")
+    if isinstance(query, q.Find) and query.expected is not None and len(query.expected.ranges) > RANGES_MAX:
+        raise ValueError(f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages")
+
+
+def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
+    """Like `answer_to`, for a token's holder. Raises the errors of `check_query`."""
+    check_query(access, query)
+    return TOUCHES[type(query)].answer(access, copy, query)
+
+
+def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
+    """Answer a query that reads nothing but what it touches. One that touches nothing has not been checked at all."""
+    access.check(*[*TOUCHES[type(query)].touches(query)] or [Touch("prefix", "", writes=False)])
+    return answer_to(copy, query)
+
+
+def _find(access: Access, copy: DictCopy, query: q.Find) -> Answer:
+    if (expected := query.expected) is not None:
+        expected = replace(expected, ranges=as_seen_by(access, copy.machine, expected.ranges))
+    distinct = dict(zip(canonical_keys(query.keys), query.keys, strict=True))  # equal keys get one row
+    answer = answer_to(copy, q.Find([*distinct.values()], expected))
+    return answer if access.reads_all else replace(answer, count=0)
+
+
+def _holders(access: Access, copy: DictCopy, query: q.Holders) -> Answer:
+    holders = [each for each in answer_to(copy, query).holders if access.allows(Touch("lock", each[0], False))]
+    return Answer(holders=[(name, replace(ticket, request=0, lease=0), n) for name, ticket, n in holders])
+
+
+def _job_counts(access: Access, copy: DictCopy, query: q.CountJobs) -> Answer:
+    counts = answer_to(copy, query).job_counts
+    under = q.unpack_text(query.prefix)
+    return Answer(job_counts={rest: each for rest, each in counts.items() if access.may_read(under + rest)})
+
+
+def _jobs(access: Access, copy: DictCopy, query: q.Jobs) -> Answer:
+    return Answer(rows=[*map(_without_request, answer_to(copy, query).rows)])
+
+
+def _quotas(access: Access, copy: DictCopy, query: q.Quotas) -> Answer:
+    return Answer(quotas=[each for each in answer_to(copy, query).quotas if access.may_read(each[0])])
+
+
+def _usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
+    visible = access.visible(q.unpack_text(query.prefix))
+    return sum_usage(copy.machine, query, visible) if visible else Answer()
+
+
+def _without_request(row: Row) -> Row:
+    """Hide who has a job (rule 2), but not that it is running."""
+    return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
+
+
+def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
+    """Answer a query for each readable prefix under its own, and combine the answers."""
+    if access.may_read(under := q.unpack_text(query.prefix or b"")):
+        return answer_to(copy, query)
+    prefixes = access.visible(under)
+    machine = copy.machine
+    for _ in range(TRIES):
+        revision = machine.settled
+        answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
+        if len(prefixes) == 1:
+            return answers[0]
+        if machine.revision == revision:
+            rows = [row for answer in answers for row in answer.rows]
+            return _combined(query, revision, rows, sum(answer.count for answer in answers))
+    # The dict keeps changing, and the answers must be from one moment.
+    revision = machine.settled
+    items = machine.copy()
+    after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None
+    wanted = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
+    values = not isinstance(query, q.Pairs) or query.values
+    rows = [row_of(machine, items[key], values) for key in wanted if key.startswith(prefixes)]
+    return _combined(query, revision, rows, len(rows))
+
+
+def _combined(query: q.Pairs | q.Count | q.Last, revision: int, rows: list[Row], count: int) -> Answer:
+    if isinstance(query, q.Count):
+        return Answer(count=count)
+    if isinstance(query, q.Last):
+        return Answer(rows=sorted(rows, key=attrgetter("position"))[-1:])
+    rows.sort(key=lambda row: str(canonical_key(row.key)), reverse=query.reverse)
+    return Answer(0, revision, rows[: query.limit])
+
+
+class _Rule(NamedTuple):
+    touches: Callable[[Any], Iterable[Touch]]
+    answer: Callable[[Access, DictCopy, Any], Answer]
+
+
+TOUCHES: dict[type, _Rule] = {
+    q.Find: _Rule(_keys, _find),
+    q.Pairs: _Rule(nothing, _merged),
+    q.Count: _Rule(nothing, _merged),
+    q.Last: _Rule(nothing, _merged),
+    q.SumUsage: _Rule(nothing, _usage),
+    q.Holders: _Rule(_lock, _holders),
+    q.ReadEntries: _Rule(_entries, _in_full),
+    q.CountEntries: _Rule(_entries, _in_full),
+    q.CountJobs: _Rule(_queue, _job_counts),
+    q.Jobs: _Rule(_entries, _jobs),
+    q.Quotas: _Rule(nothing, _quotas),
+    q.Tokens: _Rule(only_trusted("list the tokens"), _in_full),
+}
+"""For each query: what it names, and the function that answers a token."""

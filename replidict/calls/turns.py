@@ -1,0 +1,221 @@
+"""`Turns`: how calls of `transact` that keep conflicting take turns.
+
+Of two conflicting transactions, the first to commit wins, and that is usually the one on the leader's node. To give the
+others a chance, they queue for cluster-wide locks that are named after the keys. The locks are not needed for
+correctness.
+
+Rules:
+
+1. The calls of one process that want a lock stand in a `Line`, which requests the lock once for all of them. It is the
+   turn of the first call when the line holds the lock.
+2. A call stays in its lines until it ends, or until its deadline. Then the node's thread removes it, even if its body
+   hangs. Nobody else does.
+3. A call waits for at most half of its remaining time, and then runs without locks. To avoid deadlocks, it takes its
+   locks in the order of their names, and stands in no later line while it waits.
+4. A line releases its lock when it is empty, or after `ROUNDS` turns for each call that was waiting. It does so just
+   before the last writes are sent. Both are usually in the same batch, so the next holder already sees these writes.
+
+No `threading.Lock` protects the lines, because the node's thread and finalizers change them, too. Each change is one
+atomic operation on a list or a dict. At worst, a race lets two calls run at once, and one of them has a conflict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterable
+from contextlib import suppress
+
+from replidict.calls.read_set import ReadSet
+from replidict.errors import ReplidictError
+from replidict.fsm.access.rights import (
+    TRANSACT_LOCK,
+    Access,
+    Touch,
+    is_prefix_lock,
+    lock_of,
+    lock_of_prefix,
+    outermost,
+    prefix_of_lock,
+)
+from replidict.fsm.locks import EXCLUSIVE
+from replidict.local_copy.locks import HELD, LockRequest, LockRequests, LockSpec
+from replidict.local_copy.waiting import Steps, Waiter
+
+LOCK_TTL = 2.0
+"""Seconds until a dead process loses its locks."""
+
+ROUNDS = 3
+"""See rule 4. A higher value saves messages, because handing the lock over within a process needs no network."""
+
+WHOLE = TRANSACT_LOCK
+"""The name of the lock for transactions that depend on the whole dict."""
+
+PREFIX_LOCKS_MAX = 8
+"""For how many prefixes one transaction takes locks."""
+
+
+class Line:
+    """The calls of this process that want one lock, in the order of their arrival (rule 1)."""
+
+    def __init__(self, name: str, locks: LockRequests) -> None:
+        self._name = name
+        self._locks = locks
+        self._waiters: list[Waiter] = []
+        self._request: LockRequest | None = None
+        self._turns = 0  # how many turns have begun since the lock was requested
+        self._most_turns = 0
+
+    def join(self, waiter: Waiter) -> None:
+        """Add a call at the end."""
+        self._waiters.append(waiter)
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a call, and wake the first of the others. If there are none, release the lock. Idempotent."""
+        with suppress(ValueError):
+            self._waiters.remove(waiter)
+        if not self._waiters:
+            if self._locks.lines.get(self._name) is self:
+                self._locks.lines.pop(self._name, None)
+            self._release()
+        self._wake_first()
+
+    def begin_turn(self, waiter: Waiter) -> bool:
+        """Begin the turn of a call if it is due, and return whether it was. If not, the call is woken when it should
+        try again. Raises `ReplidictError` if the lock is refused."""
+        if self._waiters[:1] != [waiter]:
+            return False
+        if self._turns and self._turns >= self._most_turns:  # the last turn has ended without any writes
+            self._release()
+        request = self._request
+        if request is None or request.over:
+            self._ask()
+            return False
+        if request.state is not HELD:
+            return False
+        if not self._turns:
+            self._most_turns = ROUNDS * len(self._waiters)
+        self._turns += 1
+        return True
+
+    def before_writes(self) -> None:
+        """Release the lock if this is the last turn (rule 4)."""
+        if self._turns >= self._most_turns or len(self._waiters) == 1:
+            self._release()
+
+    def _ask(self) -> None:
+        if self._request is not None and self._request.error is not None:
+            raise self._request.error
+        spec = LockSpec(self._name, LOCK_TTL, False, EXCLUSIVE, "")
+        request = self._locks.request(spec, self._wake_first)
+        request.internal = True
+        self._release()  # if this thread has stalled past its deadline, the next call may have asked meanwhile
+        self._request = request
+        self._turns = 0
+        self._locks.ask(request, spec, wait=True)
+
+    def _release(self) -> None:
+        if self._request is not None:
+            self._locks.withdraw(self._request)
+
+    def _wake_first(self) -> None:
+        for waiter in self._waiters[:1]:
+            waiter.wake()
+
+
+class Turns:
+    """The locks of one call of `transact`. It must end with `leave`."""
+
+    def __init__(self, waiter: Waiter, deadline: float) -> None:
+        self._waiter = waiter
+        self._copy = waiter.copy
+        self._deadline = deadline
+        self._lines: dict[str, Line] = {}  # by the name of the lock
+        self.wanted: set[str] = set()
+        """The names of the locks that `take` waits for."""
+
+    def locked(self, keys: Iterable[Hashable]) -> list[Hashable] | None:
+        """Return the keys whose locks are held for other calls, according to this node's copy. The list is empty if
+        only the lock `WHOLE` is held. Returns None if none of these locks is held."""
+        locks = self._copy.lock_names
+        if not locks:
+            return None
+        found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
+        return found if found or (WHOLE in locks and WHOLE not in self._lines) else None
+
+    def locked_prefixes(self, written: Collection[Hashable]) -> list[str]:
+        """Return the names of the locks that others hold for prefixes of these keys."""
+        found = []
+        for name in filter(is_prefix_lock, [*self._copy.lock_names]):
+            prefix = prefix_of_lock(name)
+            if name not in self._lines and any(type(key) is str and key.startswith(prefix) for key in written):
+                found.append(name)
+        return found
+
+    def want(self, keys: Collection[Hashable], reads: ReadSet) -> None:
+        """Add the locks for a conflict over these keys to `wanted`.
+
+        If there are no keys, the conflict was over a prefix or the whole dict, and its lock is `WHOLE`. Most tokens can
+        neither take nor see that. So each prefix that the transaction has read and may write has a lock, too, which
+        holds up only the transactions that write there.
+        """
+        access = self._copy.access
+        names = map(lock_of, keys) if keys else [WHOLE, *_prefix_locks(reads, access)]
+        self.wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
+
+    def take(self) -> Steps[bool]:
+        """Wait until it is this call's turn at all `wanted` locks. Returns False if it gives up (rule 3)."""
+        now = self._copy.clock()
+        until = now + (self._deadline - now) / 2
+        self._copy.locks.checks[self._leave_if_late] = None
+        try:
+            for name in sorted(self.wanted):
+                if not (yield from self._await_turn(name, until)):
+                    return False
+        except ReplidictError:  # if the dict can't be written to either, the commit says so
+            return False
+        return True
+
+    def _await_turn(self, name: str, until: float) -> Steps[bool]:
+        line = self._lines.get(name)
+        if line is None:
+            locks = self._copy.locks
+            line = locks.lines.setdefault(name, Line(name, locks))
+            self._lines[name] = line
+            line.join(self._waiter)
+        while (left := until - self._copy.clock()) > 0:
+            if line.begin_turn(self._waiter):
+                return True
+            self._leave_lines_after(name)
+            yield left
+        return False
+
+    def _leave_lines_after(self, name: str) -> None:
+        """Leave the lines with later names, in which the call has stood since its previous turn (rule 3)."""
+        for later in [each for each in self._lines if each > name]:
+            self._lines[later].leave(self._waiter)
+            del self._lines[later]
+
+    def before_writes(self) -> None:
+        """Call this just before the writes are sent (rule 4)."""
+        for line in [*self._lines.values()]:
+            line.before_writes()
+
+    def leave(self) -> None:
+        """Leave all lines. Any thread may call this.
+
+        The lines are not forgotten. After the node's thread has removed the call, the call's own thread may still join
+        a line or request its lock, and its own `leave` must undo that.
+        """
+        for line in self._lines.copy().values():
+            line.leave(self._waiter)
+        self._copy.locks.checks.pop(self._leave_if_late, None)
+
+    def _leave_if_late(self) -> None:
+        if self._copy.clock() >= self._deadline:
+            self.leave()  # rule 2
+
+
+def _prefix_locks(reads: ReadSet, access: Access | None) -> list[str]:
+    """Return the names of the locks for the prefixes that a transaction has read and may write."""
+    read = [""] if reads.whole else [each.prefix for each in reads.ranges]
+    writable = outermost(read) if access is None else Access(access.name, (), access.write).visible(*read)
+    return [lock_of_prefix(prefix) for prefix in writable[:PREFIX_LOCKS_MAX] if prefix]

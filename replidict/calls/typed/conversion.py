@@ -1,0 +1,443 @@
+"""`Converter`: converts the values of a `type=` to plain data and back, with msgspec or pydantic.
+
+pydantic converts a type that uses pydantic, so that its validators run. msgspec converts any other type. If that
+library refuses the type, the other one is tried. If both do, as for a path in a `msgspec.Struct`, msgspec hands the
+classes that it doesn't know to pydantic. pydantic is not imported before it is needed.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from enum import Enum
+from functools import lru_cache, partial
+from itertools import combinations
+from pathlib import PurePath
+from traceback import format_exception_only
+from types import UnionType
+from typing import Annotated, Any, Final, Literal, Required, TypeVar, Union, get_args, get_origin
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec import inspect as schema
+from typing_extensions import get_type_hints, is_typeddict
+
+from replidict.calls.typed.named_tuples import is_ambiguous, with_lists, with_names
+from replidict.calls.typed.other_versions import dicts_in, drop_aliases
+from replidict.calls.typed.plain_data import (
+    Mismatch,
+    aliases_of,
+    at,
+    field_names,
+    fields_of,
+    is_model,
+    plain,
+    plain_fields,
+)
+from replidict.fsm.values.codec import conversion_of
+
+Converted = TypeVar("Converted")
+
+ERRORS_SHOWN: Final = 3
+"""The maximum number of pydantic's errors in one message."""
+
+
+def converter_for(annotation: Any) -> Converter:
+    """Return the converter for a type. Raises `TypeError` if the type is not supported."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return Converter(annotation)
+    return _cached_converter(annotation)
+
+
+class Converter:
+    """Converts the values of one type. Thread-safe. The methods raise `Mismatch`."""
+
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+        self.name = annotation.__name__ if isinstance(annotation, type) else _short_name(annotation)
+        try:
+            parts = _parts_of(annotation)
+            _check_supported(parts)
+            self.untagged = _untagged_pair(parts)
+            """Two classes of a union in this type that no tag tells apart, or None."""
+        except (TypeError, NameError) as error:
+            hint = "; define that class at module level" if isinstance(error, NameError) else ""
+            raise TypeError(f"type={self.name} is not supported: {error}{hint}") from error
+        reasons = []
+        libraries = (_Pydantic, _Msgspec) if any(map(_uses_pydantic, parts)) else (_Msgspec, _Pydantic)
+        for library in (*libraries, partial(_Msgspec, other_classes=True)):
+            try:
+                self._library: _Msgspec | _Pydantic = library(annotation)
+                return
+            except (TypeError, NameError) as error:
+                reasons.append(str(error))
+        for kind in parts:
+            if isinstance(kind, type) and (conversion := conversion_of(kind)) is not None:
+                raise TypeError(f"type={self.name} is not supported, because of {kind.__name__}: {conversion}")
+        raise TypeError(f"type={self.name} is not supported: {'; '.join(dict.fromkeys(reasons))}")
+
+    def dump(self, value: Any) -> Any:
+        """Return the plain data for a value, without validating it."""
+        return guarded(self._library.dump, value)
+
+    def load(self, data: Any) -> Any:
+        """Validate plain data, and return its value."""
+        return guarded(self._library.load, data)
+
+    def dump_own(self, value: Any) -> Any:
+        """Like `dump`, but for any part of a value, and with every field as it is: no serializer is used."""
+        return guarded(plain, value, _dump_own)
+
+
+_cached_converter: Final = lru_cache(maxsize=256, typed=True)(Converter)
+
+
+def guarded(convert: Callable[..., Converted], *values: Any) -> Converted:
+    """Call a function that may run the program's code, and turn its errors into `Mismatch`."""
+    try:
+        return convert(*values)
+    except (Mismatch, MemoryError):
+        raise
+    except RecursionError:
+        raise Mismatch("it is nested too deeply, or contains itself") from None
+    except Exception as error:  # a program's validator may raise anything
+        raise Mismatch("".join(format_exception_only(error)).strip()) from error
+
+
+# -- types ------------------------------------------------------------------------------------------------------------
+
+
+def _short_name(annotation: Any) -> str:
+    return re.sub(r"(?:[A-Za-z_]\w*\.|<locals>\.)+(?=[A-Za-z_])", "", repr(annotation))
+
+
+def _field_types(kind: Any) -> dict[str, Any] | None:
+    """Return the annotations of a class with named fields, or None for anything else."""
+    if is_model(kind):
+        return {name: field.rebuild_annotation() for name, field in kind.__pydantic_fields__.items()}
+    if is_typeddict(kind):
+        return get_type_hints(kind, include_extras=True)
+    if not isinstance(kind, type) or (names := field_names(kind)) is None:
+        return None
+    hints = get_type_hints(kind, include_extras=True)
+    return {stored: hints.get(name, Any) for stored, name in names.items()}
+
+
+def _parts_of(annotation: Any, *, within_models: bool = True) -> list[Any]:
+    """Return a type and everything in it: its arguments, its `Annotated` metadata, and the types of its fields."""
+    parts: dict[int, Any] = {}
+    pending = [annotation]
+    while pending:
+        part = pending.pop()
+        if id(part) in parts or (is_model(part) and not within_models):
+            continue
+        parts[id(part)] = part
+        if (origin := get_origin(part)) is not None:
+            pending += [] if origin is Literal else [origin, *get_args(part)]
+        elif (fields := _field_types(part)) is not None:
+            pending += fields.values()
+        else:  # a `type` statement or a `NewType`
+            pending += [getattr(part, name) for name in ("__value__", "__supertype__") if hasattr(part, name)]
+    return list(parts.values())
+
+
+def _uses_pydantic(part: Any) -> bool:
+    """Whether only pydantic knows the meaning of this part of a type, such as a model or a constraint."""
+    module = (part if isinstance(part, type) else type(part)).__module__
+    return (
+        is_model(part)
+        or hasattr(part, "__get_pydantic_core_schema__")
+        or module.partition(".")[0] in ("pydantic", "pydantic_core", "annotated_types")
+    )
+
+
+def _check_supported(parts: list[Any]) -> None:
+    """Raise `TypeError` for types that pydantic accepts, although their values could never be read back."""
+    whole = get_origin(parts[0]) or parts[0]
+    if not isinstance(whole, type) and type(whole).__module__ not in ("typing", "typing_extensions"):
+        raise TypeError("it is not a class or a type annotation")
+    for part in _parts_of(parts[0], within_models=False):  # a model may exclude or serialize such a field
+        if any(part is kind for kind in (Callable, Generator, Iterable, Iterator, type)):
+            raise TypeError(f"a value of type {part.__name__} is not data")
+    for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
+        members = [(kind, fields) for kind in get_args(union) if (fields := _distinguishing(kind)) is not None]
+        for (one, fields), (other, others) in combinations(members, 2):
+            if fields == others:
+                raise TypeError(
+                    f"{one.__name__} and {other.__name__} have the same fields, so they can't be told apart: give each "
+                    "a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
+                )
+
+
+def _untagged_pair(parts: list[Any]) -> tuple[type, type] | None:
+    """Return two members of a union that only their fields tell apart. One of them could take the data of a member
+    that is added later for its own."""
+    if any(type(part).__name__ == "Discriminator" for part in parts):  # the program's function chooses the member
+        return None
+    for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
+        kinds = dict.fromkeys(get_origin(each) or each for each in _members_of(union))
+        records = [
+            (kind, _tags_of(kind, fields))
+            for kind in kinds
+            if (fields := _field_types(kind)) is not None and not getattr(kind, "__pydantic_root_model__", False)
+        ]
+        for (one, tags), (other, others) in combinations(records, 2):
+            has_tag = any(tags[name].isdisjoint(others[name]) for name in tags.keys() & others.keys())
+            if not has_tag and not (_forbids_extra(one) and _forbids_extra(other)):
+                return one, other
+    return None
+
+
+def _members_of(annotation: Any) -> list[Any]:
+    """Return the members of a union and of the unions in it, without `Annotated`. Any other type is its only member."""
+    origin = get_origin(annotation)
+    if origin in (Union, UnionType):
+        return [member for each in get_args(annotation) for member in _members_of(each)]
+    if origin in (Annotated, Final, Required):
+        return _members_of(get_args(annotation)[0])
+    return _members_of(annotation.__value__) if hasattr(annotation, "__value__") else [annotation]
+
+
+def _tags_of(kind: Any, fields: dict[str, Any]) -> dict[str, set[Any]]:
+    """Return the allowed values of each field that has only fixed ones."""
+    tags = {}
+    for name, annotation in fields.items():
+        members = _members_of(annotation)
+        if all(get_origin(each) is Literal for each in members):
+            tags[name] = {value for each in members for value in get_args(each)}
+    if (config := getattr(kind, "__struct_config__", None)) is not None and config.tag is not None:
+        tags[config.tag_field] = {config.tag}
+    return tags
+
+
+def _forbids_extra(kind: Any) -> bool:
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    return config.get("extra") == "forbid"
+
+
+def _distinguishing(kind: Any) -> dict[str, Any] | None:
+    """Return the fields of a union's member, if nothing else tells it from the other members."""
+    validators = getattr(kind, "__pydantic_decorators__", None)
+    if validators is not None and (validators.field_validators or validators.model_validators):
+        return None
+    is_tagged = getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None
+    return None if is_tagged or is_typeddict(kind) else _field_types(kind)
+
+
+# -- msgspec ----------------------------------------------------------------------------------------------------------
+
+
+class _Msgspec:
+    """Converts with msgspec, which hands pydantic's models to pydantic."""
+
+    def __init__(self, annotation: Any, *, other_classes: bool = False) -> None:
+        """With `other_classes`, paths are converted, too, and pydantic gets all classes that msgspec doesn't know.
+
+        Raises `TypeError` if msgspec can't convert the type, or would skip one of its constraints.
+        """
+        self._hook = _dump_object if other_classes else _dump_model
+        self._annotation = annotation
+        self._schema = schema.type_info(annotation)
+        self._has_named_tuples = False
+        handed_over = []
+        for node in _nodes_of(self._schema, {}):
+            if isinstance(node, schema.CustomType) and is_model(node.cls):
+                _pydantic_for(node.cls)
+            elif isinstance(node, schema.CustomType) and other_classes:
+                handed_over.append(node.cls)
+                if not _is_path(node.cls):
+                    _pydantic_for(node.cls)
+            elif isinstance(node, schema.CustomType) and node.cls is not object:
+                raise TypeError(f"msgspec can't convert {_short_name(getattr(node.cls, '__name__', node.cls))}")
+            elif isinstance(node, schema.DataclassType) and is_model(node.cls):
+                raise TypeError(f"msgspec would skip the validators of {node.cls.__name__}")
+            elif isinstance(node, schema.UnionType) and is_ambiguous(node):
+                raise TypeError("msgspec can't tell a NamedTuple from the other members of a union")
+            self._has_named_tuples |= isinstance(node, schema.NamedTupleType)
+        if any(_uses_pydantic(part) and part not in handed_over for part in _parts_of(annotation, within_models=False)):
+            raise TypeError("msgspec would skip pydantic's constraints")
+
+    def dump(self, value: Any) -> Any:
+        return plain(value, self._hook)
+
+    def load(self, data: Any) -> Any:
+        names: dict[str, str] = {}
+        if self._has_named_tuples:
+            data = with_lists(data, self._schema, names)
+        try:
+            return msgspec.convert(data, self._annotation, str_keys=True, dec_hook=_load_object)
+        except msgspec.ValidationError as error:
+            raise Mismatch(with_names(str(error), names)) from error
+
+
+def _nodes_of(node: Any, seen: dict[int, Any]) -> Iterator[Any]:
+    """Yield each node of a schema from `msgspec.inspect` once."""
+    if isinstance(node, schema.Type | schema.Field | tuple) and id(node) not in seen:
+        seen[id(node)] = node
+        yield node
+        for child in node if isinstance(node, tuple) else msgspec.structs.astuple(node):
+            yield from _nodes_of(child, seen)
+
+
+def _dump_model(value: Any) -> Any:
+    """Return the plain data for a model. Any other object is left to the codec."""
+    return _pydantic_for(type(value)).dump(value) if is_model(type(value)) else value
+
+
+def _is_path(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, PurePath)
+
+
+def _load_object(kind: type, data: Any) -> Any:
+    if _is_path(kind):
+        return kind(data)
+    try:
+        return data if kind is object else _pydantic_for(kind).load(data)
+    except Mismatch as error:
+        raise ValueError(str(error)) from error  # msgspec adds the path
+
+
+# -- pydantic ---------------------------------------------------------------------------------------------------------
+
+
+class _Pydantic:
+    """Converts with pydantic. Fields are stored under their names, and read under their names or aliases."""
+
+    def __init__(self, annotation: Any) -> None:
+        """Raises `TypeError` if pydantic can't convert the type, or is not installed."""
+        try:
+            import pydantic
+        except ImportError:
+            raise TypeError("pydantic, which supports more types, is not installed") from None
+        if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 11):
+            raise TypeError(f"pydantic 2.11 or later is needed, but {pydantic.VERSION} is installed")
+        parts = _parts_of(annotation)
+        if any(isinstance(part, msgspec.Meta) for part in parts):
+            raise TypeError("pydantic would skip the constraints of msgspec.Meta")
+        try:
+            self._adapter = pydantic.TypeAdapter(annotation)
+            self._adapter.rebuild()  # raises an error if a forward reference is undefined
+        except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
+            raise TypeError(f"pydantic: {re.split(r'[.] ', error.message)[0]}") from error
+        self._invalid = pydantic.ValidationError
+        self._by_alias = not any(map(_has_confusable_alias, parts))
+        self._aliases = {pair for part in parts if is_model(part) for pair in aliases_of(part)}
+        self._any_alias = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(alias)) for _, alias in self._aliases))
+        literals = [each for part in parts if get_origin(part) is Literal for each in get_args(part)]
+        self._members = [each for each in literals if isinstance(each, Enum)]
+
+    def dump(self, value: Any) -> Any:
+        try:
+            dumped = self._adapter.dump_python(value, by_alias=False, round_trip=True, warnings=False)
+        except TypeError as error:
+            if "hashable" not in str(error):
+                raise
+            # pydantic can't dump a set of models, so dump the parts one by one.
+            fields = fields_of(value)
+            return plain(value, _dump_object) if fields is None else plain_fields(value, fields, _dump_object)
+        return plain(dumped, _dump_object, value)
+
+    def load(self, data: Any) -> Any:
+        if not self._aliases or not self._has_name_and_alias(data):
+            return self._validate(data, self._by_alias)
+        # pydantic prefers an alias to the field's own name. Only a value shows which dicts belong to which class.
+        try:
+            value = self._validate(data, self._by_alias)
+        except Mismatch:
+            value = self._validate(data, by_alias=False)
+        drop_aliases(value, data := deepcopy(data))
+        return self._validate(data, self._by_alias)
+
+    def _has_name_and_alias(self, data: Any) -> bool:
+        """Whether a dict in the data has both the name and an alias of a field."""
+        with suppress(TypeError, ValueError, OverflowError):  # searching the bytes is much faster, and usually enough
+            if not self._any_alias.search(msgspec.msgpack.encode(data)):
+                return False
+        return any(name in record and alias in record for record in dicts_in(data) for name, alias in self._aliases)
+
+    def _validate(self, data: Any, by_alias: bool) -> Any:
+        while True:
+            try:
+                # A strict model would refuse plain data, such as the value of an enum.
+                return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=by_alias)
+            except self._invalid as error:
+                before = data
+                data = self._with_members(data, error.errors())
+                if data is before:
+                    texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
+                    more = error.error_count() - len(texts)
+                    raise Mismatch("; ".join(texts) + (f"; and {more} more" if more else "")) from error
+
+    def _with_members(self, data: Any, errors: list[Any]) -> Any:
+        """Put back the members of enums that a `Literal` names, because pydantic does not accept their values there."""
+        for error in errors if self._members else ():
+            location = error["loc"]
+            if error["type"] == "union_tag_invalid":
+                location = (*location, error["ctx"]["discriminator"].partition(" | ")[0].strip("'"))
+            elif error["type"] != "literal_error":
+                continue
+            data = _with_member(data, location, [each for each in self._members if repr(each) in error["msg"]])
+        return data
+
+
+_pydantic_for: Final[Callable[[type], _Pydantic]] = lru_cache(maxsize=256)(_Pydantic)
+
+
+def _dump_object(value: Any) -> Any:
+    """Like `_dump_model`, but also converts the other classes that pydantic knows, such as URLs and paths."""
+    if is_model(type(value)):
+        return _dump_model(value)
+    if hasattr(value, "get_secret_value"):  # pydantic would return asterisks
+        return plain(value.get_secret_value(), _dump_object)
+    if isinstance(value, PurePath):
+        return str(value)
+    if isinstance(value, ZoneInfo):
+        return value.key or value
+    if isinstance(value, Iterator) or "pydantic_core" not in sys.modules:
+        return value
+    from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+    try:
+        return to_jsonable_python(value)
+    except PydanticSerializationError:
+        return value
+
+
+def _dump_own(value: Any) -> Any:
+    fields = fields_of(value)
+    return _dump_object(value) if fields is None else plain_fields(value, fields, _dump_own)
+
+
+def _with_member(data: Any, location: Sequence[int | str], members: list[Enum]) -> Any:
+    """Return the data with one of these enum members in place of its value, which is at the `location` of a pydantic
+    error. For a union with a discriminator, that is the location of the record. Returns `data` if nothing matches."""
+    if not location:
+        return next((each for each in members if type(each.value) is type(data) and each.value == data), data)
+    step, *rest = location
+    is_index = isinstance(data, list | tuple) and isinstance(step, int) and step < len(data)
+    if not (is_index or (isinstance(data, dict) and step in data)):
+        return _with_member(data, rest, members)  # the step names the member of a union
+    if (part := _with_member(data[step], rest, members)) is data[step]:
+        return data
+    copied = list(data) if is_index else dict(data)
+    copied[step] = part  # type: ignore[index]  # the step of a list is an int
+    return copied
+
+
+def _has_confusable_alias(part: Any) -> bool:
+    """Whether the alias of a model's field is the name of another field, whose value it would then get."""
+    fields = part.__pydantic_fields__ if is_model(part) else {}
+    for name, field in fields.items():
+        choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+        if any(isinstance(alias, str) and alias != name and alias in fields for alias in choices):
+            return True
+    return False
+
+
+def _path_of(location: tuple[int | str, ...]) -> str:
+    return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in location)

@@ -1,0 +1,212 @@
+"""Compares a value with what was read back from its plain data, field by field.
+
+The `__eq__` of a class with named fields is never used, because it may skip fields or compare identity. NaN equals NaN,
+and two aware datetimes are equal if they are the same instant.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import re
+from collections import deque
+from collections.abc import Mapping, Set
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from typing import Any, Literal, NamedTuple
+
+from replidict.calls.typed.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
+from replidict.errors import brief
+
+
+class Difference(NamedTuple):
+    """One part of a value that was not read back as it was written."""
+
+    kind: Literal["class", "lost", "changed"]
+    """"class" if the part came back as another class, which is always refused. "lost" if something is missing from it.
+    "changed" if it has another value, which may be the work of a validator."""
+    what: str
+    """The description for messages. It never shows the value, which may be a secret."""
+    path: str = ""
+    owner: type | None = None
+    """The innermost class with named fields that contains the part, or None if there is none."""
+    field: str = ""
+    """The field of `owner` that contains the part."""
+
+    def described(self) -> str:
+        """Return the description with the path."""
+        return self.what + at("$" + self.path)
+
+
+_CHANGED = Difference("changed", "another value would be read back")
+_LOST = Difference("lost", "the field would be lost")
+_COLLECTIONS = (*SEQUENCES, Set)
+
+
+def differences(value: Any, back: Any, is_default: bool = False) -> list[Difference]:
+    """Return the parts of `value` that are different in `back`.
+
+    `is_default` is True within the default of a model's field, which pydantic converts only when it reads it.
+    """
+    kind = type(value)
+    other = type(back)
+    if kind is other and kind in SCALARS:
+        return [] if _is_same_scalar(value, back) else [_CHANGED]
+    if value is back:
+        return []
+    fields = fields_of(value)
+    others = fields_of(back)
+    if fields is not None and others is not None:
+        if _is_same_class(kind, other):
+            return _of_fields(value, back, fields, others)
+    elif fields is None and others is None:
+        if isinstance(value, _COLLECTIONS) and isinstance(back, _COLLECTIONS):
+            return _of_items(value, back, is_default)
+        if isinstance(value, Mapping) and isinstance(back, Mapping):
+            return _of_mapping(value, back, is_default)
+        if kind is other:
+            return _of_object(value, back)
+        if value == back:  # for instance, 1 in a float field
+            return []
+    return [_CHANGED if is_default and fields is None else _other_class(kind, other)]
+
+
+def _is_same_scalar(value: Any, back: Any) -> bool:
+    kind = type(value)
+    if kind is dt.datetime:  # `==` ignores `fold` within a zone, and is never true for a repeated hour across zones
+        offset = value.utcoffset()
+        other = back.utcoffset()
+        if offset is not None and other is not None:
+            return bool(value.replace(tzinfo=None) - back.replace(tzinfo=None) == offset - other)
+    elif kind is Decimal and (value.is_nan() or back.is_nan()):  # a signalling NaN can't be compared
+        return bool(value.is_nan() and back.is_nan())
+    return bool(value == back or (value != value and back != back))
+
+
+def _other_class(kind: type, other: type) -> Difference:
+    return Difference("class", f"{kind.__name__} would be read back as {other.__name__}")
+
+
+def _is_same_class(kind: type, other: type) -> bool:
+    """Whether `other` is `kind`, or is a generic model like `kind` with its type arguments."""
+    return kind is other or getattr(other, "__pydantic_generic_metadata__", {}).get("origin") is kind
+
+
+def _within(step: str, found: list[Difference]) -> list[Difference]:
+    return [each._replace(path=step + each.path) for each in found]
+
+
+def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, Any]) -> list[Difference]:
+    kind: Any = type(value)
+    given = getattr(value, "__pydantic_fields_set__", fields)
+    found = {}
+    for name, field in fields.items():
+        if name not in others:
+            found[name] = [_LOST]
+        elif different := differences(field, others[name], name not in given):
+            was_read = name in getattr(back, "__pydantic_fields_set__", others) and not _is_reset(
+                kind, name, field, others[name]
+            )
+            found[name] = different if was_read else [*(each for each in different if each.kind == "class"), _LOST]
+    if len(others) > len(fields) and not is_model(kind):  # a field that was unset has got its default
+        found |= {name: [_LOST] for name in others if name not in fields}
+    for name in getattr(kind, "__sqlmodel_relationships__", ()):
+        if vars(value).get(name):  # it has been set or loaded
+            found[name] = [_LOST]
+    for name, extra in (getattr(value, "__pydantic_extra__", None) or {}).items():
+        if name in kind.__pydantic_fields__ and differences(getattr(value, name), extra):
+            found[name] = [Difference("class", "an extra key would replace the field of that name: rename one of them")]
+    for name in _without_init(kind):
+        # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
+        if fields.get(name) != others.get(name) == others.get(name):
+            found[name] = [Difference("class", "a field with init=False would lose its value")]
+    return [
+        each if each.owner else each._replace(owner=kind, field=name)
+        for name, different in found.items()
+        for each in _within(f".{name}", different)
+    ]
+
+
+def _is_reset(kind: Any, name: str, value: Any, back: Any) -> bool:
+    """Whether a field has come back empty or as its default, as after `self.items = []` in `__post_init__`. That is not
+    tidying, unless it held nothing, or a text that differs only in case and spaces."""
+    if isinstance(value, str):
+        value = value.strip().casefold()
+        if isinstance(back, str) and value == back.strip().casefold():
+            return False
+    if not all(type(each) in SCALARS or isinstance(each, (*_COLLECTIONS, dict, Enum)) for each in (value, back)):
+        return False
+    default = defaults_of(kind).get((field_names(kind) or {}).get(name, name))
+    return bool(value) and (not back or (type(back) is type(default) and not differences(back, default)))
+
+
+@lru_cache(maxsize=1024)
+def _without_init(kind: Any) -> list[str]:
+    return [each.name for each in dataclasses.fields(kind) if not each.init] if dataclasses.is_dataclass(kind) else []
+
+
+def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: bool) -> list[Difference]:
+    in_order = list(back) if len(back) == len(value) else None
+    found = [_CHANGED] if len(back) > len(value) else []
+    for position, (key, item) in enumerate(value.items()):
+        if key in back:
+            different = differences(item, back[key], is_default)
+        elif in_order is not None:  # the key itself has changed
+            other = in_order[position]
+            different = differences(key, other, is_default) + differences(item, back[other], is_default)
+        else:
+            different = [Difference("lost", "the key would be lost")]
+        if different:
+            found += _within(f"[{brief(key)}]", different)
+    return found
+
+
+def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
+    kinds = list(map(type, value))
+    others = list(map(type, back))
+    found = []
+    if isinstance(value, deque) and value.maxlen not in (None, getattr(back, "maxlen", None)):
+        found.append(Difference("lost", "the maxlen of the deque would be lost"))
+    if isinstance(value, Set) or isinstance(back, Set):
+        for kind in set(kinds) - SCALARS:  # a set has no positions by which to pair the items
+            if others and not any(_is_same_class(kind, other) for other in set(others)):
+                return _within("[...]", [_other_class(kind, others[0])])
+        return found + _within("[...]", _of_set(value, back))
+    if kinds != others and set(kinds) == set(others):  # a validator has sorted or filtered the items
+        return [*found, _CHANGED]
+    for position, (item, other) in enumerate(zip(value, back, strict=False)):
+        if different := differences(item, other, is_default):
+            found += _within(f"[{position}]", different)
+    return found if len(value) == len(back) else [*found, _CHANGED]
+
+
+def _of_set(value: Any, back: Any) -> list[Difference]:
+    if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
+        return [_CHANGED]
+    equal = {item: item for item in back}
+    found = []
+    strays = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
+    for item in value:
+        candidates = [equal[item]] if item in equal else strays
+        if all(differences(item, other) for other in candidates):
+            different = differences(item, candidates[0]) if len(candidates) == 1 else []
+            found += [each for each in different if each.kind != "class"] or [_CHANGED]
+            break
+    return found
+
+
+def _of_object(value: Any, back: Any) -> list[Difference]:
+    """Compare two objects of a class that has no named fields, such as paths."""
+    if isinstance(value, re.Pattern) and value.flags != back.flags:
+        return [Difference("lost", "the flags of the pattern would be lost")]
+    with suppress(Exception):  # an array, for instance, has no truth value
+        if value == back:
+            return []
+    with suppress(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
+        state = value.__reduce_ex__(2)
+        other = back.__reduce_ex__(2)
+        if not any(state[3:]) and not differences(state[1:3], other[1:3]):
+            return []
+    return [_CHANGED]

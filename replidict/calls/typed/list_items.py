@@ -1,0 +1,117 @@
+"""Finds the items of a stored list in the list that replaces it, so that each can keep its unknown fields.
+
+Rules:
+
+1. An item that has not changed is found wherever it is. Equal items of the same class keep their order.
+2. A changed item is found by its identity, if no other item in either list has the same one. The identity is the field
+   `id`. Without one, it is all fields that name something and have no fixed default: str, UUID and `..._id`, also in
+   nested classes.
+3. An item whose `id` is no longer in the list has been removed.
+4. Nothing else is guessed, neither from the position nor from similarity.
+
+Items are compared by their plain data. Their values only supply the classes, because a set has no positions, and a
+validator may have sorted a list.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Set
+from typing import Any, NamedTuple, TypeVar
+from uuid import UUID
+
+from msgspec import UNSET
+
+from replidict.calls.typed.plain_data import (
+    FACTORY,
+    NESTED,
+    by_names,
+    defaults_of,
+    field_names,
+    parts,
+    without_root,
+)
+
+Trait = TypeVar("Trait", bound=Hashable)
+
+
+class ListItem(NamedTuple):
+    """One item of a list."""
+
+    value: Any
+    data: Any
+
+
+def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
+    """Return the new position of each old item that was found, and the old items whose fate is unclear: each of them
+    may have been removed, or may be one of the new items."""
+    found: dict[int, int] = {}
+    unclear: list[int] = []
+    after = _grouped(news, _known_content)
+    for content, before in _grouped(olds, _known_content).items():
+        if 0 < len(after[content]) < len(before) and any(olds[each].data != olds[before[0]].data for each in before):
+            unclear += before  # some of them are gone, and they differ only in unknown fields
+        else:
+            found.update(zip(before, after[content], strict=False))
+    free = set(range(len(news))) - set(found.values())
+    if not free or len(found) == len(olds):
+        return found, unclear
+    after = _grouped(news, _identity)
+    missing: list[int] = []
+    for (kind, identity), before in _grouped(olds, _identity).items():
+        now = after[kind, identity]
+        if identity and len(before) == len(now) == 1 and before[0] not in found and now[0] in free:
+            found[before[0]] = now[0]
+            free.remove(now[0])
+        elif now or "id" not in dict(identity):  # rule 3
+            missing += [position for position in before if position not in found]
+    kinds = {type(news[position].value) for position in free}
+    return found, unclear + [position for position in missing if type(olds[position].value) in kinds]
+
+
+def _grouped(items: list[ListItem], by: Callable[[Any, Any], Trait]) -> defaultdict[tuple[type, Trait], list[int]]:
+    """Return the positions of the items, by their class and the result of `by`."""
+    groups = defaultdict[tuple[type, Trait], list[int]](list)
+    for position, item in enumerate(items):
+        groups[type(item.value), by(*item)].append(position)
+    return groups
+
+
+def _fields(value: Any, data: Any) -> Iterator[tuple[str, Any, Any, Any]]:
+    """Yield the name, value, plain data and default of each field or item that the class of `value` knows."""
+    value = without_root(value)
+    kind: Any = type(value)
+    names = field_names(kind) or {}
+    data = by_names(kind, data) if isinstance(data, dict) else data
+    for step, part in parts(value, data).items():
+        default = defaults_of(kind)[names[step]] if step in names else UNSET
+        yield "" if isinstance(value, Set) else str(step), part, data[step], default
+
+
+def _known_content(value: Any, data: Any) -> Hashable:
+    """Return something that is equal for items whose known fields are equal. A missing field equals its default."""
+    if isinstance(data, Set):
+        return frozenset(data)
+    fields = list(_fields(value, data)) if type(data) in NESTED else []
+    kind: Any = type(without_root(value))
+    if not fields and field_names(kind) is None:
+        return str(int(data) if type(data) is float and data.is_integer() else data)  # JSON may have 1 for 1.0
+    return kind, frozenset(
+        (name, _known_content(part, stored))
+        for name, part, stored, default in fields
+        if not (stored in ([], {}) if default is FACTORY else type(stored) is type(default) and stored == default)
+    )
+
+
+def _identity(value: Any, data: Any) -> frozenset[tuple[str, Hashable]]:
+    """Return the fields that identify an item (rule 2). There may be none."""
+    found: set[tuple[str, Hashable]] = set()
+    for name, part, stored, default in _fields(value, data):
+        kind: Any = type(part)
+        if name == "id" and stored is not None and stored != default:
+            return frozenset({(name, str(stored))})
+        if field_names(kind) is not None:
+            found |= {(f"{name}.{inner}", each) for inner, each in _identity(part, stored)}
+        elif (kind in (str, UUID) or name.endswith("_id")) and not isinstance(default, str | int | None):
+            found.add((name, str(stored)))
+    return frozenset(found)

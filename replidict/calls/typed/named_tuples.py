@@ -1,0 +1,90 @@
+"""Prepares plain data for msgspec, which reads a `NamedTuple` only from a list, whereas it is stored as a dict."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from msgspec import inspect as schema
+
+from replidict.calls.typed.plain_data import Mismatch, at
+
+_RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
+
+
+def _bare(node: schema.Type) -> schema.Type:
+    return _bare(node.type) if isinstance(node, schema.Metadata) else node
+
+
+def _is_stored_as_dict(node: schema.Type) -> bool:
+    return isinstance(node, (*_RECORDS, schema.DictType)) and not getattr(node, "array_like", False)
+
+
+def is_ambiguous(union: schema.UnionType) -> bool:
+    """Whether a union has a `NamedTuple` and another member that is stored as a dict."""
+    dicts = [member for member in map(_bare, union.types) if _is_stored_as_dict(member)]
+    return len(dicts) > 1 and any(isinstance(member, schema.NamedTupleType) for member in dicts)
+
+
+def _member_for(data: Any, union: schema.UnionType) -> schema.Type:
+    """Return the member of a union as which msgspec reads a dict, a list or a set."""
+    for member in map(_bare, union.types):
+        if isinstance(data, dict):
+            fits = _is_stored_as_dict(member)
+        else:
+            fits = isinstance(member, schema.CollectionType | schema.TupleType) or getattr(member, "array_like", False)
+        if fits and isinstance(member, schema.StructType) and member.tag is not None:
+            fits = member.tag == (data.get(member.tag_field) if isinstance(data, dict) else next(iter(data), None))
+        if fits:
+            return member
+    return schema.AnyType()
+
+
+def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = "$") -> Any:
+    """Return the data with a list in place of each `NamedTuple`'s dict. Adds the name of each position in such a list
+    to `names`, under the path that msgspec would report."""
+    if not isinstance(data, dict | list | tuple | set | frozenset):
+        return data
+    node = _bare(node)
+    if isinstance(node, schema.UnionType):
+        node = _member_for(data, node)
+    if isinstance(data, dict):
+        if isinstance(node, schema.DictType):
+            return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
+        if not isinstance(node, _RECORDS):
+            return data
+        if not isinstance(node, schema.NamedTupleType):
+            return data | {
+                name: with_lists(data[name], field.type, names, f"{path}.{name}")
+                for field in node.fields
+                if (name := field.encode_name) in data
+            }
+        for position, field in enumerate(node.fields):
+            names[f"{path}[{position}]"] = field.name
+            if field.required and field.name not in data:
+                raise Mismatch(with_names(f"Object missing required field `{field.name}`{at(path)}", names))
+        data = [data.get(field.name, field.default) for field in node.fields]
+    if isinstance(node, schema.CollectionType):
+        types = [node.item_type] * len(data)
+    elif isinstance(node, schema.TupleType):
+        types = list(node.item_types)
+    elif isinstance(node, schema.NamedTupleType | schema.StructType):
+        tag: list[schema.Type] = [] if getattr(node, "tag", None) is None else [schema.AnyType()]
+        types = tag + [field.type for field in node.fields]
+    else:
+        return data
+    return [
+        with_lists(item, types[position], names, f"{path}[{position}]") if position < len(types) else item
+        for position, item in enumerate(data)
+    ]
+
+
+def with_names(message: str, names: dict[str, str]) -> str:
+    """Replace the positions in the path of an error message with the names that `with_lists` has recorded."""
+    text, separator, path = message.rpartition(" - at `")
+
+    def named(position: re.Match[str]) -> str:
+        name = names.get(path[: position.end()])
+        return position[0] if name is None else f".{name}"
+
+    return text + separator + re.sub(r"\[\d+\]", named, path)

@@ -1,0 +1,227 @@
+"""Turns objects into plain data, which the built-in codec can store.
+
+A class with named fields becomes a dict, and an enum its value. No class name is stored.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+from collections import deque
+from collections.abc import Callable, Hashable, Mapping, Set
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, reduce
+from operator import getitem
+from types import NoneType
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+from msgspec import UNSET
+
+from replidict.errors import EncodingError
+from replidict.fsm.values.codec import encode
+
+SCALARS: Final = frozenset(
+    {NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID, dt.datetime, dt.date, dt.time, dt.timedelta}
+)
+"""The classes of plain data that contain no other values."""
+
+SEQUENCES: Final = (list, tuple, deque)
+"""The classes whose items are matched by position."""
+
+NESTED: Final = frozenset({dict, list, tuple})
+"""The classes of plain data that can contain an object with named fields."""
+
+FACTORY: Final = object()
+"""Stands for a default that a factory makes."""
+
+
+class Mismatch(Exception):
+    """A value does not fit its type. The message names the field."""
+
+
+def at(path: str) -> str:
+    """Return the end of a message that names a field, as msgspec writes it. The path "$" is the whole value."""
+    return "" if path == "$" else f" - at `{path}`"
+
+
+def is_model(kind: Any) -> bool:
+    """Whether this is a pydantic model or a pydantic dataclass."""
+    return isinstance(kind, type) and hasattr(kind, "__pydantic_fields__")
+
+
+def _is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+@lru_cache(maxsize=1024)
+def field_names(kind: Any) -> Mapping[str, str] | None:
+    """Return the attributes of a class with named fields, by the names under which they are stored. Returns None for
+    any other class."""
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+    if is_model(kind):
+        names = kind.__pydantic_fields__
+    elif hasattr(kind, "__attrs_attrs__"):
+        names = [field.name for field in kind.__attrs_attrs__]
+    elif _is_named_tuple(kind):
+        names = kind._fields
+    elif dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind)]
+    else:
+        return None
+    return {name: name for name in names}
+
+
+@lru_cache(maxsize=1024)
+def defaults_of(kind: Any) -> dict[str, Any]:
+    """Return the default of each attribute in `field_names`, or `FACTORY`. For an attribute without a default, this is
+    its library's marker."""
+    if is_model(kind):
+        fields = kind.__pydantic_fields__.items()
+    elif issubclass(kind, msgspec.Struct):
+        fields = [(field.name, field) for field in msgspec.structs.fields(kind)]
+    elif hasattr(kind, "__attrs_attrs__"):
+        return {
+            each.name: FACTORY if hasattr(each.default, "factory") else each.default for each in kind.__attrs_attrs__
+        }
+    elif _is_named_tuple(kind):
+        return {name: kind._field_defaults.get(name, UNSET) for name in kind._fields}
+    else:
+        fields = [(field.name, field) for field in dataclasses.fields(kind)]
+    return {name: FACTORY if callable(field.default_factory) else field.default for name, field in fields}
+
+
+def fields_of(value: Any) -> dict[Any, Any] | None:
+    """Return the fields of an object with named fields, or None for any other value."""
+    kind: Any = type(value)
+    names = field_names(kind)
+    if names is None:
+        return None
+    fields = {stored: field for stored, name in names.items() if (field := getattr(value, name, UNSET)) is not UNSET}
+    if is_model(kind):
+        fields |= getattr(value, "__pydantic_extra__", None) or {}
+    return fields
+
+
+def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
+    """Return the plain data for a value.
+
+    `msgspec.to_builtins` is not enough, because it drops the names of a `NamedTuple`, and lists a set in an order that
+    differs between processes.
+
+    Args:
+        value: The value.
+        hook: Returns the plain data for a pydantic model, or for an object of an unknown class.
+        original: If pydantic has dumped `value`, the object that it was given. pydantic drops those names, too.
+    """
+    kind = type(value)
+    if kind in SCALARS:
+        return value
+    if isinstance(value, Enum):
+        return plain(value.value, hook)
+    if is_model(kind):
+        return hook(value)
+    original = without_root(original)
+    if kind is tuple and _is_named_tuple(type(original)) and len(value) == len(original):
+        value = dict(zip(original._fields, value, strict=True))
+    elif (fields := fields_of(value)) is not None:
+        return plain_fields(value, fields, hook)
+    if isinstance(value, Mapping):
+        originals = original if isinstance(original, Mapping) else fields_of(original) or {}
+        return {_plain_key(key, hook): plain(item, hook, originals.get(key)) for key, item in value.items()}
+    if isinstance(value, SEQUENCES):
+        paired = original if isinstance(original, SEQUENCES) and len(original) == len(value) else [None] * len(value)
+        items = [plain(item, hook, before) for item, before in zip(value, paired, strict=True)]
+        return tuple(items) if isinstance(value, tuple) else items
+    if isinstance(value, Set):
+        equal = {item: item for item in original} if isinstance(original, Set) else {}
+        items = [plain(item, hook, equal.get(item)) for item in value]
+        try:
+            return frozenset(items) if isinstance(value, frozenset) else set(items)
+        except TypeError:  # the items have become dicts
+            with suppress(EncodingError):
+                items.sort(key=encode)
+            return items
+    return hook(value)
+
+
+def plain_fields(value: Any, fields: dict[str, Any], hook: Callable[[Any], Any]) -> Any:
+    """Return the plain data for an object with these fields."""
+    data = {name: plain(field, hook) for name, field in fields.items()}
+    if getattr(type(value), "__pydantic_root_model__", False):
+        return data["root"]
+    if not isinstance(value, msgspec.Struct):
+        return data
+    config = value.__struct_config__
+    data = data if config.tag_field is None else {config.tag_field: config.tag, **data}
+    return list(data.values()) if config.array_like else data
+
+
+def _plain_key(key: Any, hook: Callable[[Any], Any]) -> Hashable:
+    if isinstance(key, tuple):  # including a `NamedTuple`, because a dict can't be a key
+        return tuple(_plain_key(item, hook) for item in key)
+    data = plain(key, hook)
+    if not isinstance(data, Hashable):
+        raise Mismatch(f"a {type(key).__name__} can't be stored as the key of a dict")
+    return data
+
+
+def without_root(value: Any) -> Any:
+    """Return the content of a pydantic `RootModel`, or any other value as it is."""
+    while getattr(type(value), "__pydantic_root_model__", False):
+        value = value.root
+    return value
+
+
+def parts(value: Any, data: Any) -> dict[Any, Any]:
+    """Return the fields or items of a value, by their key or position in its plain data. Those that can't be found
+    there are left out. A set has no positions, so if its items have one class, any of them stands for each."""
+    if not isinstance(data, dict | list | tuple):
+        return {}
+    value = without_root(value)
+    fields = fields_of(value)
+    if isinstance(data, dict):
+        if fields is not None:
+            return {name: field for name, field in fields.items() if name in data}
+        if not isinstance(value, Mapping):
+            return {}
+        if len(value) == len(data) and value.keys() != data.keys():  # the keys were converted
+            return dict(zip(data, value.values(), strict=True))
+        return {key: item for key, item in value.items() if key in data}
+    if isinstance(value, msgspec.Struct) and fields is not None:
+        first = 0 if value.__struct_config__.tag is None else 1
+        return dict(zip(range(first, len(data)), fields.values(), strict=False))
+    if isinstance(value, Set) and len(set(map(type, value))) == 1:
+        return dict.fromkeys(range(len(data)), next(iter(value)))
+    return dict(enumerate(value)) if isinstance(value, SEQUENCES) and len(value) == len(data) else {}
+
+
+@lru_cache(maxsize=1024)
+def aliases_of(kind: Any) -> list[tuple[str, str]]:
+    """Like `alias_paths`, but with only the first key of each path."""
+    return [(name, path[0]) for name, path in alias_paths(kind)]
+
+
+@lru_cache(maxsize=1024)
+def alias_paths(kind: Any) -> list[tuple[str, list[Any]]]:
+    """Return the name of each field of a pydantic class with each other path of keys under which it can be read."""
+    fields = kind.__pydantic_fields__ if is_model(kind) else {}
+    return [
+        (name, path)
+        for name, field in fields.items()
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
+        if isinstance((path := getattr(alias, "path", [alias]))[0], str) and path[0] not in fields
+    ]
+
+
+def by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a record that also has each field under its own name, if it was stored under an alias."""
+    found: dict[Any, Any] = {}
+    for name, path in alias_paths(kind):
+        with suppress(LookupError, TypeError):
+            found.setdefault(name, reduce(getitem, path, stored))
+    return found | stored

@@ -1,0 +1,157 @@
+"""`RecentReads`: notices when a value that was read without its unknown fields is written where they are not stored.
+
+`keep_unknown=True` takes those fields from the record that a write replaces. After `pop`, under another key, or in
+another part of the record, there is nothing to take them from.
+
+Rules:
+
+1. An object that is written stems from one that was read if it is that object, or if it has the same class and shares
+   at least half of its marks. Marks are the strings and similar objects that the read has created for its fields.
+   `dataclasses.replace` and `model_copy` pass them on.
+2. A value that is written to an absent key stems from the last one that was read from that key. Otherwise, it stems
+   from the last object of its class if it equals that in all marks and in at least half of its scalar fields. This
+   finds copies through JSON or pickle, and those of an object without marks.
+3. Many classes allow no weak references, so the objects are kept alive, and only the most recent ones are remembered.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping, Set
+from typing import Any, NamedTuple
+
+from replidict.calls.typed.other_versions import incomplete_objects
+from replidict.calls.typed.plain_data import NESTED, SCALARS, SEQUENCES, field_names, fields_of
+
+KEPT_BYTES = 4 * 2**20
+"""How much is remembered at least. At most twice as much is kept."""
+
+OBJECT_BYTES = 1024
+"""What each object adds to its encoded size."""
+
+
+class _Read(NamedTuple):
+    """An object that lacks fields of the record from which it was read."""
+
+    key: Hashable
+    owner: Any
+    marks: dict[int, Any]
+    unknown: list[tuple[Any, Any]]
+
+
+class RecentReads:
+    """The objects that the views of one dict have read without some stored fields. Thread-safe."""
+
+    def __init__(self) -> None:
+        # By the id of each object and of each mark, by the class, and by the full key in a tuple.
+        self._newer: dict[Hashable, _Read] = {}
+        self._older: dict[Hashable, _Read] = {}
+        self._size = 0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no read has lacked a field, so that no write can lose one."""
+        return not (self._newer or self._older)
+
+    def note(self, key: Hashable, value: Any, stored: Any, size: int) -> None:
+        """Note that a value was read from a full key, whose plain data is `stored` and has `size` encoded bytes."""
+        found = [] if _is_flat_and_complete(value, stored) else list(incomplete_objects(value, stored))
+        if not found:
+            self._newer.pop((key,), None)
+            self._older.pop((key,), None)
+            return
+        if self._size > KEPT_BYTES:
+            self._older = self._newer
+            self._newer = {}
+            self._size = 0
+        self._size += size + OBJECT_BYTES * len(found)
+        for owner, data, fields in reversed(found):  # the key then refers to the outermost object
+            own = set(map(id, _children(owner)))
+            marks = {id(each): each for each in _children(data) if id(each) in own and _is_mark(each)}
+            # A validator may have moved the data to a field that the class knows.
+            if unknown := [(name, field) for name, field in fields if id(field) not in marks]:
+                clues = [(key,), type(owner), id(owner), *marks]
+                self._newer.update(dict.fromkeys(clues, _Read(key, owner, marks, unknown)))
+
+    def lost(
+        self, key: Hashable, value: Any, present: bytes | None, data: bytes, decode: Callable[[bytes], Any]
+    ) -> Iterator[tuple[type, Any, Hashable]]:
+        """Yield the class, the name and the original key of each field that is lost if a value is stored as `data`
+        under a full key, in place of `present`."""
+        if not (reads := self._origins(key, value, present is None)):
+            return
+        after = _count_fields(decode(data))
+        before = _count_fields(decode(present)) if present is not None else None
+        needed = Counter[tuple[Any, str]]()
+        for read in reads:
+            for name, field in read.unknown:
+                needed[pair := (name, repr(field))] += 1
+                is_outdated = before is not None and read.key == key and before[pair] < needed[pair]
+                if after[pair] < needed[pair] and not is_outdated:
+                    yield type(read.owner), name, read.key
+
+    def _find(self, clue: Any) -> _Read | None:
+        return self._newer.get(clue) or self._older.get(clue)
+
+    def _origins(self, key: Hashable, value: Any, is_absent: bool) -> list[_Read]:
+        """Return the reads from which the parts of a value stem (rules 1 and 2)."""
+        found = {}
+        for part in _walk(value):
+            own = set(map(id, _children(part)))
+            for read in filter(None, map(self._find, [id(part), *own])):
+                is_copy = type(part) is type(read.owner) and 2 * len(own & read.marks.keys()) >= len(read.marks) > 0
+                if part is read.owner or is_copy:
+                    found[id(read)] = read
+        if found or not is_absent:
+            return list(found.values())
+        if (last := self._find((key,))) is not None:
+            return [last]
+        return [last for part in _walk(value) if (last := self._find(type(part))) and _resembles(part, last)][:1]
+
+
+def _resembles(value: Any, read: _Read) -> bool:
+    """Whether an object has the values of one that was read (rule 2). `repr` is safe where `==` is not, as for NaN."""
+    pairs = [pair for pair in zip(_children(read.owner), _children(value), strict=False) if type(pair[0]) in SCALARS]
+    changed = [old for old, new in pairs if type(old) is not type(new) or repr(old) != repr(new)]
+    return bool(pairs) and 2 * len(changed) <= len(pairs) and read.marks.keys().isdisjoint(map(id, changed))
+
+
+def _is_flat_and_complete(value: Any, stored: Any) -> bool:
+    """A quick check for the usual record, which has no nested data and no unknown field."""
+    kind: Any = type(value)
+    if type(stored) is not dict or (names := field_names(kind)) is None:
+        return False
+    return stored.keys() <= names.keys() and NESTED.isdisjoint(map(type, stored.values()))
+
+
+def _is_mark(data: Any) -> bool:
+    """Whether decoding has created this object. Python shares small numbers and very short strings."""
+    if isinstance(data, str | bytes):
+        return len(data) > 1
+    return abs(data) > 1024 if isinstance(data, int) else data is not None and type(data) in SCALARS
+
+
+def _children(value: Any) -> list[Any]:
+    if (fields := value if isinstance(value, Mapping) else fields_of(value)) is not None:
+        return list(fields.values())
+    return list(value) if isinstance(value, (*SEQUENCES, Set)) else []
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """Yield a value and its parts once each, except for scalars."""
+    pending = [value]
+    seen = set()
+    for each in pending:
+        if type(each) not in SCALARS and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            pending += _children(each)
+
+
+def _count_fields(data: Any) -> Counter[tuple[Any, str]]:
+    """Count the entries of all dicts and lists in plain data, by their key or position and their content."""
+    return Counter(
+        (name, repr(field))
+        for part in _walk(data)
+        for name, field in (part.items() if isinstance(part, dict) else enumerate(_children(part)))
+    )

@@ -1,0 +1,118 @@
+"""Decides whether a value survives being stored, and what to store instead if a serializer would change it.
+
+Rules:
+
+1. A value with a part that comes back as another class is refused.
+2. A part that comes back with another value has only been tidied if nothing of it is lost, if it would come back the
+   same without the class's serializers, and if a second round trip changes nothing more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Set
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from replidict.calls.typed.conversion import Converter, guarded
+from replidict.calls.typed.differences import Difference, differences
+from replidict.calls.typed.plain_data import Mismatch, fields_of, parts, without_root
+from replidict.errors import EncodingError
+
+
+class Trip(NamedTuple):
+    """One attempt to store a value."""
+
+    value: Any
+    data: Any
+    encoded: bytes
+    back: Any
+    """The value that a reader gets."""
+    found: list[Difference]
+    """How `back` differs from `value`."""
+
+
+class RoundTrips:
+    """Encodes values of one type, and reads them back. The methods raise `Mismatch` or `EncodingError`."""
+
+    def __init__(self, converter: Converter, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> None:
+        """`encode` and `decode` convert between plain data and bytes."""
+        self._converter = converter
+        self._encode = encode
+        self._decode = decode
+
+    def usual(self, value: Any) -> Trip:
+        """Store a value as its class serializes it."""
+        return self._trip(value, self._converter.dump(value))
+
+    def exact(self, value: Any) -> Trip:
+        """Like `usual`, but store a field's own value where the class would change it. Raises `Mismatch` if the value
+        still does not survive."""
+        trip = self._best(value)
+        if harm := trip.found and (_lost(trip) or self._unsettled(trip, self._best)):
+            raise Mismatch(f"{harm[0].described()}, which exact=True does not allow")
+        return trip
+
+    def harm(self, trip: Trip) -> list[Difference]:
+        """Return the differences of a `usual` trip that are more than tidying (rule 2)."""
+        try:
+            by_serializers = guarded(differences, self._unserialized(trip).back, trip.back)
+        except (Mismatch, EncodingError):
+            return trip.found
+        return _lost(trip) + by_serializers + self._unsettled(trip, self.usual)
+
+    def _trip(self, value: Any, data: Any) -> Trip:
+        encoded = self._encode(data)
+        back = self._converter.load(self._decode(encoded))
+        found = guarded(differences, value, back)
+        for each in found:
+            if each.kind == "class":
+                raise Mismatch(each.described())
+        return Trip(value, data, encoded, back, found)
+
+    def _best(self, value: Any) -> Trip:
+        try:
+            trip = self.usual(value)
+        except (Mismatch, EncodingError):  # the class may be unable to read what its serializers return
+            with suppress(Mismatch, EncodingError):
+                return self._trip(value, self._converter.dump_own(value))
+            raise
+        try:
+            return self._unserialized(trip) if trip.found else trip
+        except (Mismatch, EncodingError) as error:
+            raise Mismatch(f"{trip.found[0].described()}, which exact=True does not allow") from error
+
+    def _unserialized(self, trip: Trip) -> Trip:
+        return self._trip(trip.value, guarded(self._restored, trip.value, trip.back, trip.data))
+
+    def _restored(self, value: Any, back: Any, data: Any) -> Any:
+        """Return `data` with the value's own data in place of each part that has changed. The other parts keep their
+        serializers, which their validators may rely on."""
+        if not differences(value, back):
+            return data
+        value = without_root(value)
+        back = without_root(back)
+        mine = parts(value, data)
+        others = parts(back, data)
+        fields = fields_of(value)
+        has_other_keys = isinstance(value, Mapping) and value.keys() != back.keys()
+        if isinstance(value, Set) or has_other_keys or not mine or mine.keys() != others.keys():
+            return self._converter.dump_own(value)
+        restored = {step: self._restored(part, others[step], data[step]) for step, part in mine.items()}
+        if not isinstance(data, dict):
+            return type(data)(restored.get(position, item) for position, item in enumerate(data))
+        backs = fields_of(back) or {}
+        for name, field in (fields or {}).items():
+            if name not in data and (name not in backs or differences(field, backs[name])):
+                restored[name] = self._converter.dump_own(field)
+        return data | restored
+
+    def _unsettled(self, trip: Trip, again: Callable[[Any], Trip]) -> list[Difference]:
+        """Return what a second round trip would change."""
+        try:
+            return again(trip.back).found
+        except (Mismatch, EncodingError):
+            return trip.found
+
+
+def _lost(trip: Trip) -> list[Difference]:
+    return [each for each in trip.found if each.kind == "lost"]

@@ -1,0 +1,360 @@
+"""`ValueCodec`: the one place where a dict converts its values to bytes and back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn
+
+from typing_extensions import override
+
+from replidict.calls.arguments import encoded_pairs, encoded_value, reworded
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.typed.conversion import Converter, converter_for, guarded
+from replidict.calls.typed.differences import differences
+from replidict.calls.typed.other_versions import UNREADABLE, Unknown, adopt_defaults, may_have_more, unknown_fields
+from replidict.calls.typed.plain_data import Mismatch
+from replidict.calls.typed.recent_reads import RecentReads
+from replidict.calls.typed.round_trip import RoundTrips
+from replidict.errors import DecodingError, EncodingError, brief
+from replidict.fsm.values.codec import (
+    Codec,
+    FaithfulCodec,
+    decode_untrusted,
+    encode,
+    quick_decoder,
+    value_of,
+    without_label,
+)
+from replidict.fsm.values.equality import equal
+from replidict.options import Options
+
+_NO_KEY: Final = object()
+
+
+class Typing(NamedTuple):
+    """The arguments `type=`, `exact=` and `keep_unknown=` of a view. What is None is inherited."""
+
+    kind: Any = None
+    """The type of the values. `Any` stands for no type."""
+    exact: bool | None = None
+    keep_unknown: bool | None = None
+
+
+INHERITED: Final = Typing()
+
+
+class ValueCodec:
+    """The program's codec, with the size limit for values, and with errors that name the key. A dict passes it on to
+    its transactions, watches, queues and streams."""
+
+    def __init__(
+        self,
+        codec: Codec,
+        options: Options,
+        exact: bool | None = None,
+        keep_unknown: bool | None = None,
+        reads: RecentReads | None = None,
+    ) -> None:
+        """Without a type, `exact` and `keep_unknown` are only passed on to the views of this view."""
+        self.codec = codec
+        self._options = options
+        self._exact = exact
+        self._keep_unknown = keep_unknown
+        self._reads = reads or RecentReads()
+        self.keeps_unknown = False
+        """Whether a write must store the result of `over`, and only if the key is still unchanged."""
+        self.warns_of_unknown = False
+        """Whether a write should call `over` for its warning. The copy may be stale for that."""
+        self.is_faithful = isinstance(codec, FaithfulCodec)
+        """Whether the state machine understands the encoded values, so that it can compare and increment them."""
+        self.decode: Callable[[object, bytes], Any] = partial(value_of, codec.decode)
+        """Takes a key and its encoded value, and returns the value. Raises `DecodingError`."""
+        self.decode_quickly = quick_decoder(codec)
+        """Takes an encoded value, and returns the value. If it raises an exception, call `decode` instead."""
+        self.converter: Converter | None = None
+        """The converter for `type=`, or None if the values are stored as they are."""
+
+    def for_view(self, keyspace: Keyspace, given: Typing = INHERITED, entries: str = "") -> ValueCodec:
+        """Return the codec for a view, such as a sub-dict. Raises `TypeError` if the type is not supported, and
+        `ValueError` if another argument is invalid.
+
+        Args:
+            keyspace: The keyspace of the keys that the view passes to the codec.
+            given: The view's arguments.
+            entries: The full prefix, if the view is a queue or a stream.
+        """
+        if given == INHERITED and self.converter is None:
+            return self
+        exact = _flag_of(given.exact, "exact", self._exact)
+        keep_unknown = _flag_of(given.keep_unknown, "keep_unknown", self._keep_unknown)
+        if given.kind is Any or given.kind is object:
+            converter = None
+        else:
+            converter = self.converter if given.kind is None else converter_for(given.kind)
+        if converter is None:
+            return ValueCodec(self.codec, self._options, exact, keep_unknown, self._reads)
+        if converter.untagged is not None and exact is not False:
+            one, other = (kind.__name__ for kind in converter.untagged)
+            keyspace.warned.once(
+                ("union", converter.untagged),
+                f"type={converter.name} has no tag that tells {one} from {other}. If a later version adds a class to "
+                "that union, this version may read its values as one of the old classes. Give each class a field such "
+                f"as kind: Literal[{one!r}] = {one!r}, or pass exact=False to accept this",
+            )
+        return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown, self._reads)
+
+    def for_serving(self) -> ValueCodec:
+        """Return a codec without a type, for a process that reads values only to answer clients. Unless the program has
+        its own codec, no value that a token has stored can hold that process up (see `decode_untrusted`)."""
+        served = ValueCodec(self.codec, self._options)
+        if served.is_faithful:
+            served.decode = partial(value_of, decode_untrusted)
+            served.decode_quickly = decode_untrusted
+        return served
+
+    def encode(self, value: object, key: object = _NO_KEY) -> bytes:
+        """Encode a value. Raises `EncodingError` if it can't be stored or is too large. `key` is for the message."""
+        return encoded_value(value, self.codec, self._options)
+
+    def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
+        """Encode many values and their full keys. An `EncodingError` names the key."""
+        return encoded_pairs(pairs, self.codec, self._options)
+
+    def over(self, present: bytes | None, data: bytes, key: object, value: object) -> bytes:
+        """Return what to store when `value`, encoded as `data`, replaces `present`, which is None for an absent key.
+        Raises `EncodingError` if the unknown fields of `present` must be kept, but can't be."""
+        return data
+
+    def equal(self, key: object, present: bytes, expected: bytes) -> bool:
+        """Whether two encoded values are equal, for `compare_and_set`. May raise any error of their `__eq__`."""
+        if self.is_faithful:
+            return equal(present, expected)
+        return bool(self.decode(key, present) == self.decode(key, expected))
+
+    def has_type_of(self, other: ValueCodec) -> bool:
+        """Whether both codecs return values of the same type."""
+        if self.converter is None or other.converter is None:
+            return self.converter is other.converter
+        return bool(self.converter.annotation == other.converter.annotation)
+
+    def has_changed(self, data: bytes, value: object) -> bool | None:
+        """Whether a value that was decoded from `data` has been changed since, or None if that can't be told."""
+        try:
+            return self._has_changed(data, value)
+        except Exception:  # noqa: BLE001 -- the program's codec, validators and `__eq__` may raise anything
+            return True if self.is_faithful else None
+
+    def _has_changed(self, data: bytes, value: object) -> bool | None:
+        codec = self.codec
+        encoded = codec.encode(value)
+        if encoded == data:
+            return False
+        original = codec.decode(data)
+        if encoded == codec.encode(original):  # another program may have encoded it in another way
+            return False
+        if self.is_faithful:
+            return True
+        if value == original:
+            return None
+        # A codec may have random output, and a class may be compared by identity. One of the two must be reliable.
+        twin = codec.decode(data)
+        return True if original == twin or codec.encode(original) == codec.encode(twin) else None
+
+
+def _flag_of(given: object, name: str, inherited: bool | None) -> bool | None:
+    if given is not None and not isinstance(given, bool):
+        raise ValueError(f"{name}={brief(given)}: must be True or False")
+    return inherited if given is None else given
+
+
+class TypedCodec(ValueCodec):
+    """The codec of a view with `type=`. The program's codec gets and returns plain data."""
+
+    def __init__(
+        self,
+        codec: Codec,
+        converter: Converter,
+        keyspace: Keyspace,
+        entries: str,
+        exact: bool | None,
+        keep_unknown: bool | None,
+        reads: RecentReads,
+    ) -> None:
+        super().__init__(codec, keyspace.options, exact, keep_unknown, reads)
+        self._converter = converter
+        self._keyspace = keyspace
+        self._entries = entries
+        # Different plain data can be equal values, and a sum may not fit the type. Only this process can tell.
+        self.is_faithful = False
+        self.converter = converter
+        self.keeps_unknown = keep_unknown is True
+        self.warns_of_unknown = keep_unknown is None
+        # These refer to no method, because a reference cycle would keep the state machine in memory after `close`.
+        self.decode = partial(_decode, codec, converter, keyspace, reads if keep_unknown else None)
+        self._load: Callable[[bytes], Any] = lambda data: converter.load(codec.decode(data))
+        self.decode_quickly = needs_key if keep_unknown else self._load
+        self._trips = RoundTrips(converter, partial(encoded_value, codec=codec, options=self._options), codec.decode)
+
+    def _where(self, key: object) -> str:
+        return brief(self._entries) if key is _NO_KEY else f"key {brief(self._keyspace.full_key(key))}"
+
+    def _refusal(self, key: object, error: Mismatch | EncodingError) -> EncodingError:
+        why = f"does not fit {self._converter.name}" if isinstance(error, Mismatch) else "can't be stored"
+        return reworded(error, f"the value for {self._where(key)} {why}: {error}")
+
+    def _field(self, owner: type | None, name: object) -> str:
+        return f"the {self._converter.name}" if owner is None else f"{owner.__name__}.{name}"
+
+    @override
+    def encode(self, value: object, key: object = _NO_KEY) -> bytes:
+        try:
+            trip = self._trips.exact(value) if self._exact else self._trips.usual(value)
+            harm = self._trips.harm(trip) if trip.found and self._exact is None else ()
+        except (Mismatch, EncodingError) as error:
+            raise self._refusal(key, error) from error
+        for each in harm:
+            self._keyspace.warned.once(
+                ("exact", each.owner or self._converter.name, each.field),
+                f"{self._field(each.owner, each.field)} is not read back as it was written for {self._where(key)}: "
+                f"{each.described()}. Pass exact=True with type= to store the field's own value or refuse the write, "
+                "or exact=False to accept this",
+            )
+        return self.over(None, trip.encoded, key, value) if key is _NO_KEY else trip.encoded
+
+    @override
+    def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
+        whole = self._keyspace.whole
+        codec = self.for_view(whole)
+        encoded = []
+        for key, value in pairs:
+            encoded.append((whole.encode(key), data := codec.encode(value, key)))
+            if self.warns_of_unknown:
+                codec.over(whole.peek(key), data, key, value)
+        return encoded
+
+    @override
+    def over(self, present: bytes | None, data: bytes, key: object, value: object) -> bytes:
+        if self._keep_unknown is False:
+            return data
+        if present is not None and present != data:
+            data = self._merge(present, data, key)
+        if self._reads.is_empty:
+            return data
+        full_key = key if key is _NO_KEY else self._keyspace.full_key(key)
+        with suppress(DecodingError):  # as in `_merge`
+            for owner, name, source in self._reads.lost(full_key, value, present, data, self.codec.decode):
+                self._keyspace.warned.once(
+                    ("keep_unknown", owner, name),
+                    f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source)} "
+                    f"from which it seems to stem, because {self._converter.name} doesn't know that field. "
+                    "keep_unknown=True keeps it only if you overwrite the record in place. To move or copy the data, "
+                    "use a view with type=Any. To drop the field, write through a view with keep_unknown=False",
+                )
+        return data
+
+    def _merge(self, present: bytes, data: bytes, key: object) -> bytes:
+        """Return `data` with the unknown fields of `present`, or else warn that they are dropped."""
+        try:
+            stored = self.codec.decode(present)
+        except DecodingError:  # overwriting is the way to repair such a value
+            return data
+        plain = self.codec.decode(data)
+        try:
+            if not guarded(may_have_more, stored, plain, not self.keeps_unknown):
+                return data
+            unknown = self._unknown(stored, plain)
+            if self.keeps_unknown:
+                return self._keeping(unknown, plain, data) if unknown else data
+        except (Mismatch, EncodingError) as error:
+            if not self.keeps_unknown:
+                return data
+            raise reworded(
+                error,
+                f"the value for {self._where(key)} can't keep the stored fields that {self._converter.name} doesn't "
+                f"know: {error}. To drop them, write through a view with keep_unknown=False",
+            ) from error
+        for each in unknown:
+            owner = self._converter.name if each.owner is dict else each.owner.__name__
+            self._keyspace.warned.once(
+                ("keep_unknown", each.owner, each.name),
+                f"writing {self._where(key)} drops the stored field {brief(each.name)}, which {owner} doesn't know. "
+                "Pass keep_unknown=True to sub() to keep such fields, or keep_unknown=False to drop them",
+            )
+        return data
+
+    def _unknown(self, stored: Any, plain: Any) -> list[Unknown]:
+        try:
+            old = self._converter.load(deepcopy(stored))  # a validator may change its input
+        except Mismatch:
+            old = UNREADABLE
+        return guarded(list, unknown_fields(old, stored, self._converter.load(deepcopy(plain)), plain))
+
+    def _keeping(self, unknown: list[Unknown], plain: Any, data: bytes) -> bytes:
+        """Add the unknown fields to `plain`, which is the decoded `data`, and encode it. A field that would change the
+        value is left out: a validator reads it, for instance as the former name of another field."""
+        for each in unknown:
+            if each.record is None:
+                raise Mismatch(
+                    f"it is unclear which item of the list has the field {brief(each.name)} now. Keep the items in a "
+                    "list and give each a unique id, or, to replace one, remove it and add the new one in two writes"
+                )
+        value = self._load(data)
+        unstable = {each.path for each in guarded(differences, value, self._load(data))}
+
+        def changes_value() -> bool:
+            found = guarded(differences, value, self._converter.load(deepcopy(plain)))
+            return any(each.path not in unstable for each in found)
+
+        for each in unknown:
+            each.keep()
+        if changes_value():
+            for each in reversed(unknown):
+                each.drop()
+            for each in unknown:
+                each.keep()
+                if changes_value():
+                    each.drop()
+        return encoded_value(plain, self.codec, self._options)
+
+    @override
+    def equal(self, key: object, present: bytes, expected: bytes) -> bool:
+        left = self.decode(key, present)
+        right = self.decode(key, expected)
+        adopt_defaults(left, self.codec.decode(present), right, self.codec.decode(expected))
+        return bool(left == right) or not differences(left, right)
+
+    @override
+    def _has_changed(self, data: bytes, value: object) -> bool | None:
+        original = self._load(data)
+        if changed := {each.path for each in differences(value, original)}:
+            unstable = {each.path for each in differences(original, self._load(data))}  # made by default factories
+            return True if changed - unstable else None
+        # `differences` overlooks the order of a dict, and that 1 has become True.
+        dump = self._converter.dump
+        return False if encode(dump(value)) == encode(dump(original)) else None
+
+
+def needs_key(data: bytes) -> NoReturn:
+    """Stands in for `decode_quickly` where the key is needed, as in a view that notes where each value comes from."""
+    raise LookupError("call decode instead")
+
+
+def _decode(
+    codec: Codec, converter: Converter, keyspace: Keyspace, reads: RecentReads | None, key: object, data: bytes
+) -> Any:
+    plain = value_of(codec.decode, key, data)
+    try:
+        value = converter.load(plain)
+    except Mismatch as error:
+        raise DecodingError(
+            f"the value of key {brief(keyspace.full_key(key))} does not fit {converter.name}: {error}. Nothing was "
+            "changed: read it without type=, overwrite it, or remove it unread with del or delete",
+            key,
+            without_label(data),
+        ) from error
+    if reads is not None:
+        reads.note(keyspace.full_key(key), value, plain, len(data))
+    return value

@@ -1,0 +1,195 @@
+"""The mutable values that a transaction's body has read. `Writeback` stores their changes, and `Copies` warns of them.
+
+Both are told of each value that the body reads, stores or deletes, and `finish` when the body has ended.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, NamedTuple
+
+from replidict.calls.arguments import Warned, at_key, program_frame, warn_caller
+from replidict.calls.lost_changes import IMMUTABLE, advice, is_checked, warn_if_changed
+from replidict.calls.value_codec import ValueCodec
+from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, brief
+
+
+def tracker_for(writeback: bool | None, warned: Warned, writes: Mapping[Hashable, Any]) -> Writeback | Copies | None:
+    """Return what keeps track of a body's values, if anything has to. Raises `ValueError` if `writeback` is invalid."""
+    if writeback is None:
+        return Copies(warned, writes) if warned.reads_to_check > 0 else None
+    if not isinstance(writeback, bool):
+        raise ValueError(f"writeback={brief(writeback)}: must be True or False")
+    return Writeback(writes) if writeback else None
+
+
+class ValueSource(NamedTuple):
+    """Where a value comes from."""
+
+    full_key: Hashable
+    key: Any
+    """The key in the view through which the value was read."""
+    data: bytes
+    codec: ValueCodec
+    store: Callable[[Any, Any], bytes]
+    """Stores a key and a value through that view, and keeps the ttl and lease. Returns the encoded value."""
+
+    def decode(self) -> Any:
+        """Return a new copy of the value."""
+        return self.codec.decode(self.key, self.data)
+
+
+@dataclass
+class _Object:
+    """A value that the body has got. `source.data` is what it was when it was read, or was last stored."""
+
+    source: ValueSource
+    value: Any
+
+
+class Writeback:
+    """For `writeback=True`: keeps the objects of each key, and stores them at the end if they have changed.
+
+    A key has several objects only if it is read through views with different types. Once the change to one of them is
+    stored, the others are outdated. Changing an outdated object is an error, because it would undo that change.
+    """
+
+    def __init__(self, writes: Mapping[Hashable, Any]) -> None:
+        self._writes = writes
+        self._objects: dict[Hashable, list[_Object]] = {}
+
+    def read(self, source: ValueSource) -> Any:
+        """Return the object of a key. A view with another type gets its own, with the changes so far."""
+        objects = self._objects.get(source.full_key, [])
+        if not all(each.source.codec.has_type_of(source.codec) for each in objects):
+            self._store_changes(source.full_key)
+        data = _present_data(source, self._writes)
+        if data is None:  # a loop over `items` may read a deleted key
+            return source.decode()
+        for each in objects:
+            if each.source.data == data and each.source.codec.has_type_of(source.codec):
+                return each.value
+        source = source._replace(data=data)
+        value = source.decode()
+        self._keep(source, value)
+        return value
+
+    def stored(self, source: ValueSource, value: Any) -> None:
+        """The body has assigned a value. Reads return that object, unless the view's type would convert it."""
+        self.deleted(source.full_key)
+        if source.codec.converter is None or type(source.decode()) is type(value):
+            self._keep(source, value)
+
+    def _keep(self, source: ValueSource, value: Any) -> None:
+        if type(value) not in IMMUTABLE:
+            self._objects.setdefault(source.full_key, []).append(_Object(source, value))
+
+    def deleted(self, full_key: Hashable) -> None:
+        """The body has deleted a key."""
+        self._objects.pop(full_key, None)
+
+    def enqueued(self, value: Any) -> None:
+        """The body has put a value into a queue or a stream. Later changes to it are not stored."""
+
+    def finish(self) -> None:
+        """Store the objects that have changed, or may have. Raises `EncodingError` if one can't be stored."""
+        for full_key in [*self._objects]:
+            self._store_changes(full_key)
+
+    def _store_changes(self, full_key: Hashable) -> None:
+        objects = self._objects[full_key]
+        in_doubt = []
+        for each in objects:
+            has_changed = each.source.codec.has_changed(each.source.data, each.value)
+            if has_changed is None:
+                in_doubt.append(each)
+            elif has_changed and self._is_outdated(each):
+                raise ReplidictError(
+                    f"the value of {brief(full_key)} was changed through views with different types, so one change "
+                    "would undo the other: use one view, or read the key again before each change. Nothing was written"
+                )
+            elif has_changed:
+                self._store(each)
+        for each in in_doubt:
+            if not self._is_outdated(each):
+                self._store(each)
+        self._objects[full_key] = objects  # `stored` has replaced them
+
+    def _is_outdated(self, kept: _Object) -> bool:
+        return kept.source.data != _present_data(kept.source, self._writes)
+
+    def _store(self, kept: _Object) -> None:
+        source = kept.source
+        try:
+            data = source.store(source.key, kept.value)
+        except EncodingError as error:
+            raise at_key(source.key, error) from error
+        kept.source = source._replace(data=data)
+
+
+def _present_data(source: ValueSource, writes: Mapping[Hashable, Any]) -> bytes | None:
+    """Return the encoded value of a key after the transaction's writes so far, or None if they have deleted it."""
+    own = writes.get(source.full_key)
+    return source.data if own is None else own.value
+
+
+class Copies:
+    """By default: returns copies, and warns at the end of one that was changed and then dropped."""
+
+    def __init__(self, warned: Warned, writes: Mapping[Hashable, Any]) -> None:
+        self._warned = warned
+        self._writes = writes
+        self._copies: dict[Hashable, list[_Object]] = {}  # those that were read since their key was last written
+        self._stored: list[Any] = []  # what these values refer to counts as kept
+
+    def read(self, source: ValueSource) -> Any:
+        """Return a new copy of a value."""
+        value = source.decode()
+        if self._warned.reads_to_check <= 0 or not is_checked(self._warned, value):
+            return value
+        if not warn_if_changed(self._warned, source.key, value, "t"):
+            self._copies.setdefault(source.full_key, []).append(_Object(source, value))
+        return value
+
+    def stored(self, source: ValueSource, value: Any) -> None:
+        """The body has assigned a value."""
+        self.deleted(source.full_key)
+        self.enqueued(value)
+
+    def deleted(self, full_key: Hashable) -> None:
+        """The body has deleted a key."""
+        self._copies.pop(full_key, None)
+
+    def enqueued(self, value: Any) -> None:
+        """The body has put a value into a queue or a stream."""
+        if self._copies:
+            self._stored.append(value)
+
+    def finish(self) -> None:
+        """Warn of the first copy whose change is lost."""
+        for copy in chain.from_iterable(self._copies.values()):
+            source = copy.source
+            if source.data != _present_data(source, self._writes):  # a loop over `items` has read a replaced value
+                continue
+            if source.codec.has_changed(source.data, copy.value) and not _is_kept(copy):
+                warn_caller(
+                    f"this transaction has changed a copy of the value of {brief(source.key)}, so the change is lost. "
+                    f"{advice(source.key, 't')}. If you mean to change only the copy, give it writeback=False",
+                    LostChangeWarning,
+                )
+                return
+
+
+def _is_kept(copy: _Object) -> bool:
+    """Whether a value was returned or stored elsewhere. The variables of the function that has the transaction's
+    `with` block don't count."""
+    others = _references(copy) - _references(_Object(copy.source, object()))
+    variables = program_frame().f_locals.values() if others else ()
+    return others > sum(each is copy.value for each in variables)
+
+
+def _references(copy: _Object) -> int:
+    return sys.getrefcount(copy.value)

@@ -1,0 +1,461 @@
+"""The commands for a node's data directory and for backups: `inspect`, `recover` and `backup`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from contextlib import nullcontext, redirect_stdout
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import click
+import msgspec
+
+from replidict.cli.log_entries import described
+from replidict.cli.options import PATH, as_json_option, asking, directory_in, hint_without_leader
+from replidict.cli.output import (
+    Failure,
+    age,
+    describe_content,
+    print_fields,
+    print_json,
+    print_result,
+    print_table,
+    progress,
+    size,
+)
+from replidict.client.rpc import Client
+from replidict.errors import (
+    HistoryLost,
+    OutcomeUnknown,
+    RemovedError,
+    ReplidictError,
+    StorageError,
+    counted,
+    removed,
+)
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages.peer_messages import NUMBER_MAX
+from replidict.options import NO_NETWORK
+from replidict.runtime.paths import expand_home, warn_of_remote_file
+from replidict.security import member_of
+from replidict.storage import schema
+from replidict.storage.archive.checking import check_archive
+from replidict.storage.archive.files import Owner, listing, local_time
+from replidict.storage.archive.node_files import damage_in_history, noted_archive
+from replidict.storage.archive.parts import restore_command
+from replidict.storage.archive.places import Folder
+from replidict.storage.archive.replay import describe_state, reading, state_at
+from replidict.storage.archive.urls import is_url, shown
+from replidict.storage.atomic_files import new_file
+from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
+from replidict.storage.snapshot import Snapshot, check, node_files_in
+
+
+def archive_location(text: str) -> str:
+    """The type of an argument that is a path or a URL."""
+    if not text:
+        raise click.BadParameter("the path is empty: it may be a shell variable that is not set")
+    return directory_in(text)
+
+
+# -- inspect ----------------------------------------------------------------------------------------------------------
+#
+# `replidict inspect`: shows and checks the data of a stopped node, a backup or an archive.
+
+
+_INTACT = "It is intact. `replidict restore` founds a new cluster from it."
+
+
+@click.command("inspect")
+@click.argument("location", metavar="DATA", type=archive_location)
+@click.option(
+    "-n",
+    "--entries",
+    type=click.IntRange(0, NUMBER_MAX),
+    default=0,
+    help="Also show this many of the latest log entries.",
+)
+@as_json_option
+def inspect_node(location: str, entries: int, as_json: bool) -> None:
+    """Check a stopped node, a backup or an archive.
+
+    DATA is only read, never changed. Exits with status 5 if the data is damaged or in use, and with 8 if the
+    node was removed, was refused as a copy of another, or its cluster was recovered without it. For an archive,
+    status 0 means that every file of its latest part is intact, and that it can be restored.
+    """
+    data = expand_home(location)
+    if is_url(location) or (not node_files_in(data) and data.is_dir() and any(listing(Folder(data).names()))):
+        _show_archive(location, as_json)
+        return
+    if data.is_file():
+        _show_backup(check(data), as_json)
+        return
+    with locked(data):
+        found = _with_history_checked(inspect(data, entries))
+    if as_json:
+        print_json(_as_dict(found))
+    else:
+        print_fields(_fields(found))
+        if found.entries:
+            click.echo()
+            rows = [
+                (
+                    entry.index,
+                    entry.term,
+                    "yes" if entry.index <= found.committed else "unknown",
+                    described(entry.command),
+                )
+                for entry in found.entries
+            ]
+            print_table(["index", "term", "committed", "entry"], rows)
+    if found.damage is not None:
+        raise StorageError(found.damage)
+    if (why := found.superseded or found.refused_copy) is not None:
+        raise RemovedError(f"{data} must not be opened again. {why}")
+    if found.removed:
+        raise removed(found.identity.address)
+
+
+def _with_history_checked(found: Inspected) -> Inspected:
+    """Add the damage that would not stop the node, but may prevent an undo."""
+    others = [each for each in (found.needless_damage, *damage_in_history(found.path)) if each]
+    if not others:
+        return found
+    verdict = found.damage or "the dict is intact, but some earlier states can't be restored. Check the disk:"
+    return replace(found, damage="\n".join([verdict, *others]))
+
+
+def _show_archive(location: str, as_json: bool) -> None:
+    with progress("Checking") as show:
+        source, latest, damage, gaps = reading(location, partial(check_archive, progress=show))
+    fields: dict[str, object] = {
+        "archive": source.name,
+        "cluster_id": source.owner.cluster_id or None,
+        "oldest_revision": source.snapshots[0].revision if source.snapshots else None,
+        "revision": None if latest is None else latest.revision,
+        "keys": None if latest is None else len(latest.items),
+        "last_written": local_time(source.written) if source.written else None,
+    }
+    lists = {"earlier_parts": [part.name for part in source.earlier], "gaps": gaps}
+    if as_json:
+        print_json(fields | lists | {"restorable": latest is not None, "damage": ". ".join(damage) or None})
+    else:
+        rows = [*fields.items(), *((name[:-1], each) for name, found in lists.items() for each in found)]
+        print_fields([(name.replace("_", " "), value) for name, value in rows])
+    if damage:
+        verdict = (
+            "the archive can't be restored"
+            if latest is None
+            else "only some states can be restored, including the latest"
+        )
+        raise StorageError("\n".join([f"{verdict}:", *damage]))
+    if not as_json:
+        click.echo(_INTACT)
+
+
+def _show_backup(found: Snapshot, as_json: bool) -> None:
+    fields: dict[str, object] = {"path": str(found.path)}
+    if (origin := found.origin) is not None:
+        fields |= {"taken_at": origin.taken_at, "address": origin.address, "cluster_id": origin.cluster_id}
+    fields |= {"keys": found.keys, "revision": found.revision, "index": found.index, "size": found.size}
+    if as_json:
+        print_json(fields)
+    else:
+        print_fields(
+            [("backup", fields.pop("path")), *((name.replace("_", " "), value) for name, value in fields.items())]
+        )
+        click.echo(_INTACT)
+
+
+def _fields(found: Inspected) -> list[tuple[str, object]]:
+    behind = found.last_index - found.applied.index
+    log = f"{found.first_index} to {found.last_index}, the last of term {found.last_term}"
+    return [
+        ("node", f"{found.identity.address} ({found.identity.node_id})"),
+        ("cluster", found.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
+        *([("recovered", describe_recovery(found.recovered))] if found.recovered else []),
+        ("voters", " ".join(found.addresses_of(found.members.voters))),
+        ("learners", " ".join(found.addresses_of(found.members.learners)) or None),
+        ("term", found.vote.term),
+        ("voted for", found.voted_for),
+        ("log entries", log if found.first_index <= found.last_index else f"none, up to {found.last_index}"),
+        ("committed", f"at least {found.committed}"),
+        ("state table", f"up to {found.applied.index}: {describe_content(found.applied.rows, found.applied.revision)}"),
+        *([("", f"{behind} later log entries are not in it yet")] if behind else []),
+        *([("", "incomplete: the node had not received all of the cluster's data yet")] if found.lacks_data else []),
+        ("features", f"level {found.feature_level}"),
+        ("digest", None if found.digest is None else f"{found.digest.hex()} of the state table"),
+        ("size", f"{size(found.file_bytes)}, write-ahead log {size(found.wal_bytes)}"),
+        ("last written", f"{age(time.time() - found.written)} ago"),
+        ("integrity", "ok" if found.damage is None else "DAMAGED"),
+    ]
+
+
+def describe_recovery(recovered: schema.Recovered) -> str:
+    """Describe a recovery: when it was done, from which cluster, and whether acknowledged writes may have been lost."""
+    intact = "nothing acknowledged was lost, unless a disk was an older copy"
+    lost = intact if recovered.certain else "acknowledged writes may have been lost"
+    return f"on {recovered.at} from the cluster {recovered.cluster_id}: {lost}"
+
+
+def _as_dict(found: Inspected) -> dict[str, object]:
+    was = found.recovered
+    return {
+        "path": str(found.path),
+        **msgspec.structs.asdict(found.identity),
+        "address": None if found.identity.address == NO_NETWORK else found.identity.address,
+        "voters": found.addresses_of(found.members.voters),
+        "learners": found.addresses_of(found.members.learners),
+        "term": found.vote.term,
+        "voted_for": found.voted_for,
+        "first_index": found.first_index,
+        "last_index": found.last_index,
+        "last_term": found.last_term,
+        "committed_index": found.committed,
+        "applied_index": found.applied.index,
+        "revision": found.applied.revision,
+        "keys": found.applied.rows,
+        "feature_level": found.feature_level,
+        "digest": None if found.digest is None else found.digest.hex(),
+        "file_bytes": found.file_bytes,
+        "wal_bytes": found.wal_bytes,
+        "written": found.written,
+        "damage": found.damage,
+        "superseded": found.superseded,
+        "refused_copy": found.refused_copy,
+        "removed": found.removed,
+        "recovered": was and {name: getattr(was, name) for name in ("cluster_id", "at", "certain", "members")},
+        "entries": [
+            {"index": entry.index, "term": entry.term, "entry": described(entry.command)} for entry in found.entries
+        ],
+    }
+
+
+# -- recover ----------------------------------------------------------------------------------------------------------
+#
+# `replidict recover`: founds a new cluster from the surviving nodes after a majority has been lost.
+
+
+@click.command()
+@click.argument("data", type=PATH)
+@click.argument("others", metavar="[OTHER_DATA]...", type=PATH, nargs=-1)
+@click.option("--address", metavar="HOST:PORT", help="Where the node will listen.  [default: as before]")
+@click.option("--archive", type=archive_location, metavar="URL", help="The cluster's archive.  [default: as before]")
+@click.option("--ignore-archive", is_flag=True, help="Go on even if the archive has later writes.")
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
+@as_json_option
+def recover(
+    data: Path,
+    others: tuple[Path, ...],
+    address: str | None,
+    archive: str | None,
+    ignore_archive: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Start a new cluster after losing the majority.
+
+    Use this to give a single dict an address, or if most nodes are gone for good. Writes that only they had are
+    lost. If the cluster's archive has some of those, this command refuses, and tells you how to restore the archive
+    instead.
+
+    Stop all surviving nodes first. DATA is the directory of the survivor with the most complete log, and
+    becomes the only member of the new cluster. OTHER_DATA are the directories of all other survivors, which
+    can't be opened again afterwards.
+
+    Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
+    it and stops it.
+    """
+    at = None if address is None else member_of(address)
+    with survivors(data, others) as found:
+        with redirect_stdout(sys.stderr) if as_json else nullcontext():
+            _print_survivors(found)
+            if (refusal := found.refusal()) is not None:
+                raise refusal
+            chosen = found.chosen
+            at = at or chosen.identity.address
+            written = f"last written at {local_time(chosen.written)}"
+            click.echo(f"\nState:   {describe_state(chosen.last_revision, chosen.identity.cluster_id, written)}")
+            click.echo(f"Target:  {data.absolute()}, {describe_address(at)}")
+            if not ignore_archive and (archive := archive or _archive_of(found)):
+                _compare_with_archive(found, archive, at)
+            _print_consequences(found)
+        if not yes:
+            _ask(f"Continue with {data}?")
+        try:
+            identity = found.recover(at)
+        except KeyboardInterrupt as error:
+            raise OutcomeUnknown(f"interrupted: check with replidict inspect {data}, or run this again") from error
+    how = "as before" if at == chosen.identity.address else "at that address"
+    print_result(
+        as_json,
+        {"done": True, "path": str(data), "certain": found.certain} | msgspec.structs.asdict(identity),
+        f"{data} is the only member of the new cluster {identity.cluster_id}, at {identity.address}.\n"
+        f"Start it {how}, and have the others join with empty directories.",
+    )
+
+
+def describe_address(address: str) -> str:
+    """Say where a new node will listen."""
+    return "without a network" if address == NO_NETWORK else f"at {address}"
+
+
+def _archive_of(found: Survivors) -> str | None:
+    """Return the archive that the survivors last ran with. `REPLIDICT_ARCHIVE` may add the credentials for it."""
+    noted = next(filter(None, (noted_archive(node.path) for node in found.nodes)), None)
+    exported = os.environ.get("REPLIDICT_ARCHIVE")
+    return exported if exported and (noted is None or shown(noted) == shown(exported)) else noted
+
+
+def _compare_with_archive(found: Survivors, archive: str, address: str) -> None:
+    """Raise `ReplidictError` if the archive has writes that the recovery would lose, or if that can't be ruled out."""
+    chosen = found.chosen
+    try:
+        state = reading(archive, partial(state_at, when=None, codec=DEFAULT_CODEC))
+        if not state.source.owner.may_be(Owner(chosen.origin)):
+            raise StorageError(f"{state.source.name} belongs to another cluster")
+    except (HistoryLost, StorageError) as error:
+        problem = f"the archive could not be checked for later writes: {error}"
+        if not found.certain:
+            raise StorageError(
+                f"{problem}. Nothing was changed. Give its location and credentials in --archive, or add "
+                "--ignore-archive to go on without it"
+            ) from error
+        click.echo(f"Warning: {problem}", err=True)
+        return
+    click.echo(f"Archive: {state.describe()}")
+    if not state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id)):
+        if state.revision > chosen.last_revision:  # each restore raises the revision
+            raise ReplidictError(
+                f"this cluster has been restored or recovered already, and its successor has uploaded to "
+                f"{state.source.name}. Nothing was changed. If that was only a trial copy, move its folder out of the "
+                "archive, and run this again. To recover these disks in any case, add --ignore-archive"
+            )
+    elif (state.term, state.applied_index) > (chosen.last_term, chosen.last_index):
+        raise ReplidictError(
+            f"the archive {shown(archive)} is ahead of these disks, so nothing was changed. To keep its writes, run "
+            f"`{restore_command(archive, chosen.path, address)}` instead, start the node with that directory, and have "
+            "the others join with empty ones. To give those writes up, add --ignore-archive"
+        )
+
+
+def _ask(question: str) -> None:
+    try:
+        click.confirm(question, abort=True, err=True)
+    except click.Abort as abort:  # click raises this for Ctrl-C, too
+        if isinstance(abort.__context__, KeyboardInterrupt):
+            raise KeyboardInterrupt from abort
+        raise
+
+
+def _print_survivors(found: Survivors) -> None:
+    rows = [
+        (
+            each.path,
+            each.identity.address,
+            each.last_term,
+            each.last_index,
+            f"{age(time.time() - each.written)} ago",
+            " ".join(each.addresses_of(each.members.voters)),
+            "DAMAGED" if each.damage else "furthest" if each is found.furthest else "",
+        )
+        for each in found.nodes
+    ]
+    print_table(["data", "node", "last term", "last index", "written", "voters", ""], rows)
+
+
+def _print_warnings(node: Inspected) -> None:
+    """Print the reasons why a node's data may be out of date."""
+    if node.recovered is not None:
+        click.echo(f"{node.path} was itself recovered {describe_recovery(node.recovered)}.")
+    if node.lacks_data:
+        click.echo(f"{node.path}: this node was new, and had received only a part of the cluster's data.")
+    elif node.removed:
+        click.echo(f"{node.path}: this node was removed from its cluster, and has received nothing since.")
+    elif node.identity.address not in node.addresses_of(node.members.voters):
+        click.echo(f"{node.path}: as far as this node knew, it was not a voter: it may have been behind.")
+    if node.unsynced:
+        click.echo(f"{node.path}: this node ran with durability='process', so it may be older than what the node had")
+        click.echo("acknowledged, if its machine has lost power since.")
+    elif not node.marked:
+        click.echo(f"{node.path} has no mark beside its file: it may be older than what the node had acknowledged.")
+
+
+def _print_consequences(found: Survivors) -> None:
+    voters = len(found.furthest.members.voters)
+    missing = found.missing
+    click.echo()
+    if missing:
+        click.echo(f"Missing here: {len(missing)} of {counted(voters, 'voter')}, {' '.join(missing)}")
+    for node in found.nodes:
+        _print_warnings(node)
+    if found.certain:
+        click.echo("Every write that was acknowledged is on one of these disks: none is lost, unless one of them")
+        click.echo("is an older copy of what its node had. A copy of the whole directory can't be recognized.")
+    elif found.likely:
+        click.echo("None is lost, unless one of these disks is an older copy of what its node had, or the members")
+        click.echo(f"changed after log entry {found.chosen.last_index}, which these disks may not know about: in that")
+        click.echo("case, what others acknowledged since is LOST.")
+    else:
+        click.echo("Acknowledged writes that are on none of these disks are LOST: nobody can tell whether there")
+        click.echo("are any.")
+    if found.unconfirmed:
+        click.echo(f"Log entries not known to be committed, which will be: {found.unconfirmed}. Some may have been")
+        click.echo("reported with an unknown outcome.")
+    if missing:
+        click.echo("Never start the missing nodes again with their old data, and don't let a supervisor do it. While")
+        click.echo("the new first node runs, it stops those it can reach. A majority of the rest could continue as")
+        click.echo("the old cluster alongside the new one. Move their directories away first.")
+
+
+# -- backup -----------------------------------------------------------------------------------------------------------
+#
+# `replidict backup`: saves a node's state to a local file.
+
+
+@click.command()
+@click.argument("file", type=PATH)
+@as_json_option
+@asking
+def backup(client: Client, file: Path, as_json: bool) -> None:
+    """Back up a node's data to a new FILE.
+
+    The backup contains every write that has completed on that node, and is verified. An existing file is
+    never overwritten. To use the backup, run `replidict restore`.
+    """
+    check_is_file(file)
+    check_is_local(file, "FILE")
+    warn_of_remote_file(file)
+    try:
+        with new_file(file) as (temporary, _):
+            made = _receive(client, temporary)
+    except (ReplidictError, FileExistsError):
+        raise
+    except OSError as error:
+        raise Failure(f"{file}: no backup was made: {error}") from error
+    result = {"path": str(file), "revision": made.revision, "index": made.index, "keys": made.keys, "size": made.size}
+    print_result(as_json, result, f"{file}: {describe_content(made.keys, made.revision)}, {size(made.size)}")
+
+
+def check_is_file(path: Path | str) -> None:
+    """Raise `click.UsageError` for `-`, because a backup can't be read from or written to a pipe."""
+    if str(path) == "-":
+        raise click.UsageError("a backup is a file, not standard input or output: give its name")
+
+
+def check_is_local(path: Path, argument: str) -> None:
+    """Raise `click.UsageError` for a URL, which would be taken for a folder such as `s3:`."""
+    if is_url(path):
+        raise click.UsageError(f"{argument} is created on this machine, so it must be a path, not a URL")
+
+
+def _receive(client: Client, temporary: Path) -> Snapshot:
+    """Receive a backup from the node into a temporary file, then sync and check the file."""
+    with progress("Backup") as show:
+        client.download_backup(temporary, show)
+    # Query the node first: it disconnects idle clients, and checking a large file is slow.
+    hint_without_leader(client, "the backup may lack the newest writes")
+    return check(temporary)

@@ -1,0 +1,127 @@
+"""The command `export`."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import shutil
+import sqlite3
+import stat
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
+
+import click
+
+from replidict.cli.formats.exports import BEGIN, END, line_of
+from replidict.cli.formats.sqlite_tables import write_table
+from replidict.cli.literals import hint_at_prefix, utf8
+from replidict.cli.options import PATH, asking
+from replidict.cli.output import Failure, is_terminal, progress
+from replidict.client.rpc import Client
+from replidict.errors import counted, printable
+from replidict.messages import client_messages as msg
+from replidict.runtime.paths import warn_of_remote_file
+from replidict.runtime.threads import clock
+
+PIPE_TIMEOUT = 3.0
+"""How long `write` may block on a full pipe, in seconds. Must be under ten seconds, because after that long a node
+disconnects a client that has stopped reading."""
+
+
+class Output:
+    """Writes to standard output. If the reader pauses, as a pager does, the remaining data is buffered in a temporary
+    file. Blocking instead would stop this client from reading the node's answers, and the node would disconnect it."""
+
+    def __init__(self) -> None:
+        self._out = sys.stdout.buffer
+        self._rest: IO[bytes] | None = None
+        self._pipe: int | None = None
+        with suppress(OSError):  # raised if the stream has no file descriptor
+            number = self._out.fileno()
+            if not stat.S_ISREG(os.fstat(number).st_mode) and sys.platform != "win32":
+                self._pipe = number
+
+    def write(self, data: bytes) -> None:
+        """Write data to standard output. If the reader has paused, buffer the data until `finish`."""
+        if self._pipe is None or sys.platform == "win32":
+            self._out.write(data)
+            return
+        deadline = clock() + PIPE_TIMEOUT
+        for start in range(0, len(data), select.PIPE_BUF):  # a pipe that is ready accepts at least this much
+            if self._rest is None and not select.select([], [self._pipe], [], max(deadline - clock(), 0))[1]:
+                self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
+            if self._rest is not None:
+                self._rest.write(data[start:])
+                return
+            self._out.write(data[start : start + select.PIPE_BUF])
+            self._out.flush()
+
+    def finish(self) -> None:
+        """Write any data that `write` has buffered."""
+        if self._rest is not None:
+            with self._rest:
+                self._rest.seek(0)
+                shutil.copyfileobj(self._rest, self._out)
+        self._out.flush()
+
+
+@click.command("export")
+@click.argument("prefix", type=utf8, default="")
+@click.option("--sqlite", "database", type=PATH, metavar="FILE", help="Write a new SQLite database instead.")
+@asking
+def export(client: Client, prefix: str, database: Path | None) -> None:
+    """Export all keys, or those that begin with PREFIX.
+
+    Prints a consistent snapshot as JSON Lines, in insertion order, for `replidict import`. It includes each
+    value's type and remaining `ttl`, and each job's state. An adapter's
+    entry also has `expires_at_ms`, the Unix time at which it ends whatever its ttl.
+
+    With --sqlite, each line becomes a row of the table `entries`. A key that is not a string is written as JSON,
+    and has `key_is_json` set.
+    """
+    hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
+    with progress("Export", hidden=database is None and is_terminal(sys.stdout)) as show:
+        parts = _parts(client, prefix, show)
+        if database is None:
+            _print_lines(parts)
+            return
+        count = _write_database(database, parts)
+    click.echo(f"{printable(str(database), 4096)}: {counted(count, 'key')}")
+
+
+def _parts(client: Client, prefix: str, show: Callable[[float], None]) -> Iterator[list[msg.EncodedEntry]]:
+    for part in client.stream(msg.ExportRequest, prefix):
+        yield part.entries
+        show(part.done)
+    show(1)
+
+
+def _print_lines(parts: Iterator[list[msg.EncodedEntry]]) -> None:
+    # `begin` is printed together with the first part, so that nothing is printed if the request fails.
+    out = Output()
+    begin = json.dumps(BEGIN) + "\n"
+    for entries in parts:
+        out.write((begin + "".join(map(line_of, entries))).encode())
+        begin = ""
+    out.write((begin + json.dumps(END) + "\n").encode())
+    out.finish()
+
+
+def _write_database(path: Path, parts: Iterator[list[msg.EncodedEntry]]) -> int:
+    if str(path) == "-":
+        raise click.UsageError("--sqlite can't write to standard output: give the name of a new file")
+    warn_of_remote_file(path)
+    try:
+        return write_table(path, chain.from_iterable(parts))
+    except FileExistsError as error:
+        raise Failure(f"{path} exists, and an export never replaces a file: give another name, or remove it") from error
+    except OSError as error:
+        raise Failure(f"{path}: can't be written: {error.strerror}") from error
+    except sqlite3.Error as error:
+        raise Failure(f"{path}: can't be written: {error}") from error

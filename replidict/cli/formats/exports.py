@@ -1,0 +1,133 @@
+"""The format of `replidict export`: JSON Lines, with one entry on each line.
+
+An export is read line by line, because it may be large. It must end with the line `END`, so that truncation is
+detected, even if another export follows in the same file.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
+from replidict.cli.formats.source import FileEntry, InvalidFile
+from replidict.cli.formats.strict import exact_float, unique_members
+from replidict.cli.formats.tagged import from_tagged, to_tagged
+from replidict.errors import EncodingError, brief
+from replidict.fsm.queues import is_numbered
+from replidict.fsm.values.codec import LABEL, decode, decode_key, value_of
+from replidict.messages import client_messages as msg
+
+MARK = "replidict_export"
+"""The field that marks the first and the last line of an export."""
+
+BEGIN = {MARK: 1}
+"""The first line of an export."""
+
+END = {MARK: "end"}
+"""The last line of an export."""
+
+_parser = json.JSONDecoder(object_pairs_hook=lambda pairs: from_tagged(unique_members(pairs)), parse_float=exact_float)
+write_json = json.JSONEncoder(allow_nan=False).encode
+
+
+def line_of(entry: msg.EncodedEntry) -> str:
+    """Return this entry as a line of an export. Raises the same errors as `fields_of`."""
+    return write_json(fields_of(entry)) + "\n"
+
+
+def fields_of(entry: msg.EncodedEntry) -> dict[str, object]:
+    """Return what an export has for this entry. Raises `DecodingError` for a value of a custom codec that the node does
+    not have, because no `import` could read it."""
+    if entry.value is not None and entry.value.startswith(LABEL):
+        value_of(decode, decode_key(entry.key), entry.value)
+    try:
+        key, value = (to_tagged(decode(data)) for data in (entry.key, entry.value or b""))
+    except EncodingError:  # this machine lacks a time zone, or a later release wrote the value
+        key, value = ({"$msgpack": b64encode(data or b"").decode()} for data in (entry.key, entry.value))
+    line: dict[str, object] = {"key": key, "value": value}
+    if entry.ttl is not None:
+        line["ttl"] = entry.ttl
+    if entry.wall_ms:
+        line["expires_at_ms"] = entry.wall_ms
+    if entry.job is not None and (job := msgspec.to_builtins(entry.job)):
+        line["job"] = job
+    return line
+
+
+def from_line(line: str) -> Any:
+    """Return the content of one line of an export. Raises `ValueError` if the line is invalid."""
+    try:
+        return _parser.decode(line)
+    except json.JSONDecodeError as error:
+        # str(error) would add a wrong line number.
+        raise ValueError("it is cut off" if is_cut_off(error) else error.msg) from error
+    except RecursionError:
+        raise ValueError(TOO_DEEP) from None
+    except ValueError as error:
+        if has_too_many_digits(error):
+            raise ValueError(TOO_MANY_DIGITS) from error
+        raise
+
+
+def is_export(beginning: str) -> bool:
+    """Whether a file that begins with this text is an export."""
+    first = beginning.lstrip().partition("\n")[0]
+    with suppress(ValueError):
+        return MARK in first and from_line(first) == BEGIN
+    return False
+
+
+def _job_of(key: object, fields: object) -> msg.JobDetails:
+    """Check the `job` of an entry, and return it. Raises `ValueError` if it is invalid."""
+    if not is_numbered(key):
+        raise ValueError("the key of a job must be a prefix and 16 digits")
+    try:
+        job = msgspec.convert(fields, msg.JobDetails)
+        msgspec.msgpack.encode(job)  # refuses surrogates
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise ValueError(f"its job is invalid: {error}") from error
+    return job
+
+
+def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
+    """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
+    last: Any = END
+    number = 0
+    for number, line in lines:
+        line = line.removeprefix("\ufeff").strip()  # exports that were joined may each have a byte order mark
+        if not line:
+            continue
+        try:
+            before = last
+            last = from_line(line)
+            if type(last) is not dict:
+                raise ValueError("it is not a JSON object")
+            if last == BEGIN and before != END:
+                raise InvalidFile("the end of the export before this line is missing. Export it again", number)
+            if last in (BEGIN, END):  # a file may contain several exports in a row
+                continue
+            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl", "expires_at_ms", "job"}:
+                raise ValueError("an entry must have a key and a value, and may have a ttl and a job")
+            ttl = last.get("ttl")
+            if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
+                raise ValueError("ttl must be a number of seconds above 0")
+            wall_ms = last.get("expires_at_ms", 0)
+            if "expires_at_ms" in last and not (ttl and type(wall_ms) is int and 0 < wall_ms < 2**63):
+                raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
+            job = _job_of(last["key"], last["job"]) if "job" in last else None
+        except ValueError as error:
+            raise InvalidFile(f"{error}: {brief(line)}", number) from error
+        # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
+        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)), job, wall_ms)
+    if last != END:
+        raise InvalidFile(
+            f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number
+        )

@@ -1,0 +1,83 @@
+"""Limits on the input of `import` and `set`. They are checked before any work that is slow or fills the memory."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from replidict.errors import EncodingError
+from replidict.fsm.values.codec import encode
+from replidict.fsm.values.decoding import MAX_DEPTH
+from replidict.messages.client_messages import LimitsAnswer
+from replidict.options import MiB
+
+MAX_DIGITS = 100_000
+"""The maximum length of a number. Python takes quadratic time to convert digits to an int."""
+
+TOO_MANY_DIGITS = f"a number has more than {MAX_DIGITS:,} digits"
+TOO_DEEP = f"it is nested too deeply: a value may have {MAX_DEPTH} levels"
+
+MAX_TOKENS = 1_000_000
+"""The maximum number of strings, commas, brackets and other symbols in a Python literal."""
+
+MAX_DOCUMENT = 256 * MiB
+"""The maximum length, in characters, of a file that must be parsed as a whole. Exports are read line by line, and have
+no limit."""
+
+TEXT_PER_BYTE = 10
+"""An encoded byte takes at most about this many characters in JSON or in a Python literal."""
+
+_CONTAINERS = {list, tuple, set, frozenset, dict}
+
+
+def longest_entry(limits: LimitsAnswer) -> int:
+    """Return the number of characters that suffice to write down any key and value that the node accepts."""
+    return max(TEXT_PER_BYTE * (limits.key_bytes + limits.value_bytes), MiB)
+
+
+@contextmanager
+def long_ints() -> Iterator[None]:
+    """A context manager that sets Python's limit for converting digits to an int to `MAX_DIGITS`."""
+    limit = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(MAX_DIGITS)
+    try:
+        yield
+    finally:
+        sys.set_int_max_str_digits(limit)
+
+
+def has_too_many_digits(error: Exception) -> bool:
+    """Whether a parser failed because of Python's limit on digits, which has no exception class of its own."""
+    return str(error).startswith("Exceeds the limit (")
+
+
+def is_cut_off(error: json.JSONDecodeError) -> bool:
+    """Whether the text is the beginning of valid JSON, and ends too early."""
+    return error.msg.startswith("Unterminated string") or 0 < error.pos == len(error.doc)
+
+
+def check_size(what: str, data: bytes, limit: int) -> bytes:
+    """Return an encoded key or value. Raises `EncodingError` if it is larger than the node's limit."""
+    if len(data) > limit:
+        raise EncodingError(f"the {what} has {len(data):,} bytes, and the node takes {limit:,}")
+    return data
+
+
+def encode_within(value: Any, limit: int) -> bytes:
+    """Encode a value. Raises `EncodingError` if it is larger than the node's limit.
+
+    Encoding a container is slow, so the items are counted first. Each takes at least one byte.
+    """
+    containers = [value] if type(value) in _CONTAINERS else []
+    count = 0
+    while containers:
+        container = containers.pop()
+        count += len(container)
+        if count > limit:
+            raise EncodingError(f"the value has more than {limit:,} items, and the node takes {limit:,} bytes")
+        items = container.values() if type(container) is dict else container
+        containers += [item for item in items if type(item) in _CONTAINERS]
+    return check_size("value", encode(value), limit)

@@ -1,0 +1,106 @@
+"""Reads JSON files, which may have been written by hand."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from replidict.cli.formats.exports import BEGIN, END, MARK
+from replidict.cli.formats.input_limits import TOO_DEEP, TOO_MANY_DIGITS, is_cut_off
+from replidict.cli.formats.source import FileEntry, InvalidFile, line_at
+from replidict.cli.formats.strict import DuplicateMember, InexactNumber, exact_float, unique_members
+from replidict.errors import brief
+
+_parser = json.JSONDecoder(object_pairs_hook=unique_members, parse_float=exact_float)
+
+# The possessive quantifiers (`++`, `*+`) need no memory for backtracking. The closing quote is optional, so that a
+# string that is cut off is scanned only once.
+_STRING = r'"(?>[^"\\]++|\\.)*+"?'
+_TRAILING_COMMA = re.compile(r",(?=\s*+[}\]])")
+_STRING_OR_COMMA = re.compile(rf"{_STRING}|({_TRAILING_COMMA.pattern})", re.DOTALL)
+_MEMBER = re.compile(rf"({_STRING})\s*(:?)|[{{}}]", re.DOTALL)
+_NOT_SPACE = re.compile(r"[^\s\ufeff]|\Z")
+
+
+def parse_json(text: str) -> Iterator[tuple[int, Any]]:
+    """Yield each top-level value of a text, after the number of the line on which it begins. Trailing commas are
+    ignored. Raises `InvalidFile`."""
+    if _TRAILING_COMMA.search(text):
+        text = _STRING_OR_COMMA.sub(lambda found: " " if found[1] else found[0], text)
+    at = _skip_space(text, 0)
+    line = line_at(text, at)
+    while at < len(text):
+        try:
+            value, end = _parser.raw_decode(text, at)
+        except DuplicateMember:
+            raise _find_duplicate(text, at) from None
+        except InexactNumber as error:
+            raise error.located(text, at) from None
+        except json.JSONDecodeError as error:
+            raise InvalidFile(_syntax_error(error), error.lineno) from error
+        except RecursionError:
+            raise InvalidFile(TOO_DEEP, line) from None
+        except ValueError as error:
+            raise InvalidFile(TOO_MANY_DIGITS, line) from error
+        yield line, value
+        end = _skip_space(text, end)
+        line += text.count("\n", at, end)
+        at = end
+
+
+def _skip_space(text: str, at: int) -> int:
+    return next(_NOT_SPACE.finditer(text, at)).start()
+
+
+def _syntax_error(error: json.JSONDecodeError) -> str:
+    rest = error.doc[error.pos : error.pos + 40].partition("\n")[0]
+    if is_cut_off(error):
+        return "the JSON is cut off, or a quote or bracket is not closed"
+    if rest.startswith(("//", "/*", "#")):
+        return f"{brief(rest)} is a comment, and JSON has none: remove it"
+    return f"{error.msg}: {brief(rest)} is not valid JSON"
+
+
+def _find_duplicate(text: str, at: int) -> InvalidFile:
+    """Return the error for the first object after `at` that has a duplicate member."""
+    opened: list[dict[str, int]] = []
+    for token in _MEMBER.finditer(text, at):
+        if token[0] == "{":
+            opened.append({})
+        elif token[0] == "}":
+            opened.pop()
+        elif token[2]:
+            name = json.loads(token[1])
+            first = opened[-1].setdefault(name, token.start())
+            if first != token.start():
+                return duplicate_key(name, line_at(text, token.start()), line_at(text, first))
+    raise AssertionError("no object has a duplicate member")
+
+
+def duplicate_key(key: Any, line: int | None, first: int | None) -> InvalidFile:
+    """Return the error for a key that is on two lines."""
+    where = "" if first is None else f", first used on line {first:,}"
+    hint = f". If these are exported entries, put the line {json.dumps(BEGIN)} before them" if key == "key" else ""
+    return InvalidFile(f"duplicate key {brief(key)}{where}{hint}", line)
+
+
+def read_object(value: Any, line: int, first: bool) -> Iterator[FileEntry]:
+    """Return the members of a top-level object as entries. `first` says whether the file begins with this object.
+    Raises `InvalidFile` if the value is not an object, or is part of a damaged export."""
+    if type(value) is list and first:
+        raise InvalidFile("it is a JSON list: write one object with keys and values, or one on each line")
+    if type(value) is not dict:
+        raise InvalidFile(f"{brief(value)} is not a JSON object with keys and values", line)
+    if value.keys() == {MARK}:
+        if not first or value == END:
+            raise InvalidFile("the lines of this export are in another order, perhaps sorted: export it again", line)
+        split = "each entry of an export needs a line of its own, as `jq -c` writes them"
+        raise InvalidFile(split if value == BEGIN else "a later release wrote this export: upgrade replidict", line)
+    if first and {"key", "value"} <= value.keys() <= {"key", "value", "ttl"}:
+        hint = f'"key" is stored as a key. For an exported entry, put the line {json.dumps(BEGIN)} before it'
+        click.echo(f"Hint: {hint}", err=True)
+    return (FileEntry(line, key, member) for key, member in value.items())

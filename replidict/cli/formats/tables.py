@@ -1,0 +1,38 @@
+"""What CSV files and SQLite tables have in common: sqlite-utils reads them, and one of their columns has the keys."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from difflib import get_close_matches
+from importlib import import_module
+
+from replidict.cli.formats.source import InvalidFile
+from replidict.errors import ReplidictError, brief
+
+
+def load_sqlite_utils() -> None:
+    """Import sqlite-utils. Only tables need it, and it also imports pandas and NumPy if they are installed. Raises
+    `ReplidictError` if one of these is broken."""
+    try:
+        import_module("sqlite_utils")
+    except Exception as error:
+        raise ReplidictError(
+            f"can't load sqlite-utils, which reads and writes tables: {type(error).__name__}: {error}. It imports "
+            "pandas and NumPy if they are installed, so check those, too"
+        ) from error
+
+
+def name_among(present: Collection[str], name: str) -> str | None:
+    """Return the name of a column or a table as the file spells it, or None. As in SQL, case doesn't matter."""
+    if name in present:
+        return name
+    return next((each for each in present if each.casefold() == name.casefold()), None)
+
+
+def no_such(what: str, name: str, present: Iterable[str]) -> InvalidFile:
+    """Return the error for a column or a table that doesn't exist."""
+    by_lower_case = {each.lower(): each for each in present}
+    similar = get_close_matches(name.lower(), by_lower_case, 1)
+    guess = f" Did you mean {brief(by_lower_case[similar[0]])}?" if similar else ""
+    listed = ", ".join(map(brief, by_lower_case.values())) or "none"
+    return InvalidFile(f"it has no {what} {brief(name)}.{guess} It has {listed}")

@@ -1,0 +1,136 @@
+"""Converts stored values to JSON and back, with their types.
+
+Rules:
+
+1. Values that JSON supports are written as they are. Any other value becomes an object with one member, whose name is a
+   "$" followed by the type: {"$date": "2026-12-24"}.
+2. A dict that would look like such an object, or has keys that are not strings, is written as {"$dict": [[key, value],
+   ...]}.
+3. If a value can't be represented exactly as text, such as a time whose UTC offset has a name, its MessagePack encoding
+   is written in Base64: {"$msgpack": "..."}.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import math
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal
+from functools import partial
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from replidict.cli.formats.strict import unique_members
+from replidict.cli.output import shortened
+from replidict.errors import MAX_INT_BITS, brief
+from replidict.fsm.values.codec import decode, encode
+
+
+def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:
+    """Parse a time that may be followed by a zone in brackets, as in RFC 9557.
+
+    The offset tells the two occurrences of an hour apart when clocks are set back. "Z" and "-00:00" give the time in
+    UTC, whatever the zone. Raises `ValueError` if any other offset contradicts the zone.
+    """
+    text, _, name = text.partition("[")
+    parsed = kind.fromisoformat(text)
+    if not name:
+        return parsed
+    zone = ZoneInfo(name.removeprefix("!").removesuffix("]"))
+    if parsed.tzinfo is None:
+        return parsed.replace(tzinfo=zone)
+    for fold in (0, 1):
+        local = parsed.replace(tzinfo=zone, fold=fold)
+        if local.utcoffset() == parsed.utcoffset():
+            return local
+    if isinstance(parsed, dt.datetime) and text.endswith(("Z", "-00:00")):
+        return parsed.astimezone(zone)
+    raise ValueError(f"its offset does not match {zone.key}: remove either the offset or the zone")
+
+
+def _items(content: Any) -> list[Any]:
+    if type(content) is not list:
+        raise ValueError("a list is expected")
+    return content
+
+
+def _text_of(value: Any) -> str:
+    """Return the text form of a value that has no JSON type. The name of a `ZoneInfo` follows in brackets, as in RFC
+    9557."""
+    if isinstance(value, dt.datetime | dt.time):
+        return value.isoformat() + (f"[{value.tzinfo.key}]" if isinstance(value.tzinfo, ZoneInfo) else "")
+    return repr(value) if isinstance(value, float) else msgspec.to_builtins(value)
+
+
+_SIMPLE = (bytes, bytearray, Decimal, dt.date, dt.timedelta, UUID)
+"""The types that msgspec can convert back from JSON by itself."""
+
+_READERS: dict[str, Callable[[Any], Any]] = {
+    "msgpack": lambda text: decode(b64decode(text, validate=True)),
+    "datetime": partial(_from_iso, dt.datetime),
+    "time": partial(_from_iso, dt.time),
+    "float": float,
+    "dict": lambda pairs: unique_members([*map(_items, _items(pairs))]),
+    "tuple": lambda items: tuple(_items(items)),
+    "set": lambda items: set(_items(items)),
+    "frozenset": lambda items: frozenset(_items(items)),
+    **{kind.__name__: partial(msgspec.convert, type=kind) for kind in _SIMPLE},
+}
+"""For each name that may follow a "$", the function that converts the content back to a value."""
+
+
+def to_tagged(value: Any) -> Any:
+    """Convert a stored value to a form that `json` can serialize."""
+    kind = type(value)
+    if kind is bool or value is None or (kind is int and value.bit_length() <= MAX_INT_BITS):
+        return value
+    if (kind is str and _is_unicode(value)) or (kind is float and math.isfinite(value)):
+        return value
+    if kind is list:
+        return [*map(to_tagged, value)]
+    if kind is dict:
+        if all(type(key) is str and _is_unicode(key) for key in value) and not _is_tag(value):
+            return {key: to_tagged(item) for key, item in value.items()}
+        return {"$dict": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
+    name = kind.__name__
+    if kind in (tuple, set, frozenset):
+        return {f"${name}": [*map(to_tagged, value if kind is tuple else sorted(value, key=encode))]}
+    if name in _READERS and not getattr(value, "fold", 0):  # release 0.3.0 would misread such a time as text
+        text = _text_of(value)
+        with suppress(ValueError, OverflowError):
+            if encode(_READERS[name](text)) == encode(value):
+                return {f"${name}": text}
+    return {"$msgpack": b64encode(encode(value)).decode()}
+
+
+def _is_unicode(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:  # it has lone surrogates
+        return False
+    return True
+
+
+def _is_tag(value: dict[str, Any]) -> bool:
+    return len(value) == 1 and next(iter(value)).startswith("$")
+
+
+def from_tagged(value: dict[str, Any]) -> Any:
+    """Convert an object such as {"$date": ...} back to the value it stands for. Any other object is returned unchanged.
+    Raises `ValueError` if the type after the "$" is unknown or the content is invalid."""
+    if not _is_tag(value):
+        return value
+    ((name, content),) = value.items()
+    if (read := _READERS.get(name[1:])) is None:
+        raise ValueError(f"unknown type {shortened(name)}")
+    try:
+        return read(content)
+    except MemoryError:
+        raise
+    except Exception as error:  # each type raises errors of its own, such as `ZoneInfoNotFoundError`
+        raise ValueError(f"{brief(content)} is not a valid {name[1:]}: {shortened(str(error), 200)}") from error

@@ -1,0 +1,265 @@
+"""The command `import`. It reads and checks the whole file before it writes the first key."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+import time
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import closing, suppress
+from typing import IO
+
+import click
+import msgspec
+
+from replidict.cli.formats.csv_files import read_csv
+from replidict.cli.formats.detection import FORMATS, read_entries
+from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
+from replidict.cli.formats.json_files import duplicate_key
+from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
+from replidict.cli.formats.sqlite_tables import open_table
+from replidict.cli.literals import utf8
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.options import (
+    INPUT_FILE,
+    Protection,
+    as_json_option,
+    connector,
+    node_options,
+    nodes_of,
+    unknown_if_interrupted,
+)
+from replidict.cli.output import (
+    Failure,
+    print_result,
+    progress,
+)
+from replidict.cli.quota import reporting_evictions
+from replidict.client.rpc import Client
+from replidict.errors import (
+    DictFull,
+    DiskFull,
+    EncodingError,
+    OutcomeUnknown,
+    ReplidictError,
+    brief,
+    counted,
+    printable,
+)
+from replidict.fsm.access.work import weight_of
+from replidict.fsm.queues import is_numbered
+from replidict.fsm.values.codec import decode, encode_key
+from replidict.fsm.values.equality import canonical_key
+from replidict.messages import client_messages as msg
+
+ROWS = 1000
+"""How many entries to check between two updates of the progress bar."""
+BATCH = 2000
+"""The maximum number of entries in one command. Larger commands would delay other clients' writes."""
+
+BATCH_BYTES = 256 * 1024
+"""The maximum number of bytes in one command."""
+
+
+class Checked:
+    """Entries that are ready to be written, in order. If there are many, they spill to a temporary file."""
+
+    def __init__(self) -> None:
+        # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
+        self._db = sqlite3.connect("", isolation_level=None)
+        self._db.execute("PRAGMA journal_mode = OFF")
+        self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job, wall)")
+        self.count = 0
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        self._db.close()
+
+    def add(self, entries: Iterator[FileEntry], prefix: str, limits: msg.LimitsAnswer) -> Iterator[None]:
+        """Add all entries, prepending `prefix` to their keys. Yields periodically, so that the caller can show
+        progress. Raises `InvalidFile`."""
+        self._db.execute("BEGIN")
+        for entry in entries:
+            key, value = _encoded(entry, prefix, limits)
+            canonical = canonical_key(key)
+            job = entry.job and msgspec.msgpack.encode(entry.job)
+            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job, entry.wall_ms)
+            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
+            self.count += 1
+            if self.count % ROWS == 0:
+                yield
+        self._db.execute("COMMIT")
+        self._refuse_repeated()
+
+    def _refuse_repeated(self) -> None:
+        """Raise `InvalidFile` if a key occurs twice."""
+        repeated = "SELECT hash FROM entry GROUP BY hash HAVING count(*) > 1"
+        first: dict[Hashable, int | None] = {}
+        for line, key in self._db.execute(f"SELECT line, key FROM entry WHERE hash IN ({repeated}) ORDER BY rowid"):
+            canonical = canonical_key(key)
+            if canonical in first:
+                raise duplicate_key(decode(key), line, first[canonical])
+            first[canonical] = line
+
+    def has_key_under(self, prefix: str) -> bool:
+        """Whether any key begins with this prefix."""
+        keys = (canonical_key(key) for (key,) in self._db.execute("SELECT key FROM entry"))
+        return any(type(key) is str and key.startswith(prefix) for key in keys)
+
+    def batches(self, *, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
+        to a stream or a queue. With a token, some keys count as several."""
+        where = "WHERE numbered" if numbered else ""
+        batch: list[msg.EncodedEntry] = []
+        size = 0
+        keys = 0
+        rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
+        for key, value, ttl, job, wall_ms in rows:
+            if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
+                ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
+            entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails), wall_ms)
+            length = entry.size
+            weight = weight_of(key) if has_token else 1
+            if batch and (keys + weight > BATCH or size + length > BATCH_BYTES):
+                yield batch
+                batch = []
+                size = 0
+                keys = 0
+            batch.append(entry)
+            size = size + length
+            keys = keys + weight
+        if batch:
+            yield batch
+
+
+def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[bytes, bytes]:
+    """Encode a key and its value. Raises `InvalidFile` if the node could not store them."""
+    if prefix and type(entry.key) is not str:
+        raise InvalidFile(f"the key {brief(entry.key)} is not a str, so it can't have a prefix", entry.line)
+    key = prefix + entry.key if prefix else entry.key
+    try:
+        return check_size("key", encode_key(key), limits.key_bytes), encode_within(entry.value, limits.value_bytes)
+    except EncodingError as error:
+        raise InvalidFile(f"{brief(key)}: {error}", entry.line) from error
+
+
+@click.command("import")
+@click.argument("file", type=INPUT_FILE)
+@click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
+@click.option(
+    "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
+    help="json, toml, env, etcd or consul.  [default: detect]",
+)  # fmt: skip
+@click.option("--key", type=utf8, metavar="COLUMN", help="Read CSV or TSV, with the keys in this column.")
+@click.option("--table", type=utf8, metavar="NAME", help="With --key: read this table of a SQLite file.")
+@as_json_option
+@node_options
+def import_file(
+    file: str,
+    prefix: str,
+    file_format: str | None,
+    key: str | None,
+    table: str | None,
+    as_json: bool,
+    node: str,
+    timeout: float,
+    protection: Protection,
+) -> None:
+    """Import an export, a table, a settings file, etcd or Consul.
+
+    FILE may be - for standard input. Nothing is written until the whole file has been
+    checked. Existing keys are overwritten, except jobs and stream entries. With --table and
+    --prefix, an integer key becomes a string.
+    """
+    name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
+    if file == "-" and sys.stdin is None:
+        raise click.UsageError("standard input is closed: give a file")
+    if key is not None and file_format is not None:
+        raise click.UsageError("--key reads a table, and --format another kind of file: give only one of them")
+    if table is not None and key is None:
+        raise click.UsageError("--table needs --key COLUMN: name the column that has the keys")
+    if table is not None and file == "-":
+        raise click.UsageError("--table can't read standard input: give the database's file")
+    connect = connector(node, timeout, protection)
+    with connect() as client:
+        limits = client.request(msg.GetLimitsRequest)
+    with closing(Checked()) as checked:
+        try:
+            if key is not None and table is not None:
+                with open_table(file, table, key) as source:
+                    _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
+            else:
+                with click.open_file(file, "rb") as opened, long_ints():
+                    entries = _read_text(opened, limits, file, file_format, key)
+                    _check(checked.add(entries, prefix, limits), _position_in(opened))
+        except MemoryError as error:
+            raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
+        except InvalidFile as error:
+            raise Failure(f"{name}: {error}. Nothing was changed") from error
+        except sqlite3.Error as error:
+            raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
+        with connect() as client, unknown_if_interrupted(client):
+            for batch in checked.batches() if client.has_token else ():
+                keys = [msg.EncodedEntry(entry.key, None) for entry in batch]
+                client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
+            for data in map(msg.encode_entries, checked.batches(numbered=True)):
+                client.request(msg.CheckEntriesRequest, data)
+            with (
+                connect_without_copy(nodes_of(node), timeout, protection) as d,
+                reporting_evictions(d, "import", checked.has_key_under, timeout),
+            ):
+                revision = _write(client, checked)
+            result: dict[str, object] = {"keys": checked.count, "revision": revision}
+            print_result(as_json, result, f"{name}: {counted(checked.count, 'key')}, revision {revision}")
+
+
+def _read_text(
+    file: IO[bytes], limits: msg.LimitsAnswer, name: str, file_format: str | None, key: str | None
+) -> Iterator[FileEntry]:
+    if key is None:
+        return read_entries(file, limits, name, file_format)
+    return read_csv(read_chunks(file), longest_entry(limits), key, lambda text: click.echo(f"Hint: {text}", err=True))
+
+
+def _position_in(file: IO[bytes]) -> Callable[[], float] | None:
+    """Return a function that tells what fraction of a file has been read, or None if its size is unknown."""
+    with suppress(OSError):  # raised if the stream has no file descriptor
+        if size := os.fstat(file.fileno()).st_size:  # 0 for a pipe
+            return lambda: file.tell() / size
+    return None
+
+
+def _check(steps: Iterator[None], done: Callable[[], float] | None) -> None:
+    """Run `Checked.add`, and show its progress if that is known. Raises `InvalidFile` if something is wrong with the
+    file, or `sqlite3.Error` if the entries can't be stored in a temporary file."""
+    with progress("Checking", hidden=done is None) as show:
+        for _ in steps:
+            if done is not None:
+                show(done())
+        show(1)
+
+
+def _write(client: Client, checked: Checked) -> int:
+    """Write all entries, and return the revision of the last write. If a write fails, the error says how many entries
+    were written before it."""
+    revision = 0
+    written = 0
+    try:
+        with progress("Writing") as show:
+            for batch in checked.batches(has_token=client.has_token):
+                data = msg.encode_entries(batch)
+                revision = client.request(msg.SetManyRequest, data).revision
+                written += len(batch)
+                show(written / checked.count)
+    except (ReplidictError, KeyboardInterrupt) as error:
+        unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
+        if not written and not unsure:
+            raise
+        kind = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
+        raise kind(
+            f"{written:,} of {counted(checked.count, 'key is', 'keys are')} written, and "
+            f"{'perhaps some' if unsure else 'none'} of the others: {str(error) or 'interrupted'}. "
+            "It is safe to import the file again"
+        ) from error
+    return revision

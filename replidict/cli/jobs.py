@@ -1,0 +1,168 @@
+"""The command `jobs`."""
+
+from __future__ import annotations
+
+from typing import Literal, get_args
+
+import click
+
+from replidict.api.queues import JobCounts
+from replidict.api.scheduling.records import decode_record, described, records_of
+from replidict.cli.literals import for_scripts, hint_at_prefix, shown, utf8
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.options import (
+    Protection,
+    as_json_option,
+    connector,
+    node_options,
+    nodes_of,
+    unknown_if_interrupted,
+)
+from replidict.cli.output import Failure, print_json, print_result, print_table, shortened
+from replidict.client.rpc import Client
+from replidict.errors import EncodingError, brief
+from replidict.fsm.queues import DIGITS, JobState
+from replidict.fsm.values.codec import LABEL, decode
+from replidict.messages import client_messages as msg
+from replidict.messages.peer_messages import NUMBER_MAX
+
+PREFIX_MAX = 1000
+"""How many characters the prefix of a queue may have."""
+
+SHOWN = 10
+"""How many queues a hint names."""
+NUMBER = click.IntRange(0, NUMBER_MAX)
+
+
+@click.command()
+@click.argument("prefix", type=utf8, required=False)
+@click.option(
+    "--state", type=click.Choice(get_args(JobState)), metavar="STATE",
+    help="Only waiting, delayed, running or failed jobs.",
+)  # fmt: skip
+@click.option("--retry", type=NUMBER, metavar="NUMBER", help="Make this failed job wait again.")
+@click.option("--cancel", type=NUMBER, metavar="NUMBER", help="Remove this job.")
+@as_json_option
+@node_options
+def jobs(
+    prefix: str | None,
+    state: JobState | None,
+    retry: int | None,
+    cancel: int | None,
+    as_json: bool,
+    node: str,
+    timeout: float,
+    protection: Protection,
+) -> None:
+    """List, retry or cancel the jobs of a queue.
+
+    PREFIX is the prefix of the queue, such as mail/. The list ends with the queue's schedules. Without PREFIX, all
+    queues are listed. If there is no job to retry or cancel, the exit status is 1.
+    """
+    if prefix is None:
+        if (state, retry, cancel) != (None, None, None):
+            raise click.UsageError("--state, --retry and --cancel need the PREFIX of a queue")
+        with connect_without_copy(nodes_of(node), timeout, protection) as d:
+            d.barrier()
+            _print_queues(d.queues(), as_json)
+        return
+    if not 0 < len(prefix) <= PREFIX_MAX:
+        raise click.UsageError(f"PREFIX must have 1 to {PREFIX_MAX} characters")
+    if sum(option is not None for option in (state, retry, cancel)) > 1:
+        raise click.UsageError("give only one of --state, --retry and --cancel")
+    hint_at_prefix(prefix, prefix.rstrip("*"))
+    with connector(node, timeout, protection)() as client, unknown_if_interrupted(client):
+        if retry is not None:
+            _change(client, prefix, retry, "retry", as_json)
+        elif cancel is not None:
+            _change(client, prefix, cancel, "cancel", as_json)
+        else:
+            _list(client, prefix, state, as_json)
+
+
+def _print_queues(queues: dict[str, JobCounts], as_json: bool) -> None:
+    if as_json:
+        print_json({"queues": [{"prefix": prefix, **counts._asdict()} for prefix, counts in queues.items()]})
+    else:
+        print_table(["queue", *JobCounts._fields], [(_text(prefix), *counts) for prefix, counts in queues.items()])
+
+
+def _change(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
+    done = client.request(msg.ChangeJobRequest, prefix, number, change).held
+    if done or as_json:
+        outcome = "is waiting again" if change == "retry" else "is cancelled"
+        print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
+    if not done:
+        _hint_at_queues(client, prefix)
+        raise Failure(f"the queue {prefix!r} has no {'failed ' * (change == 'retry')}job {number}")
+
+
+def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
+    parts = client.stream(msg.ListJobsRequest, prefix, state)
+    found = [
+        (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
+        for part in parts
+        for entry in part.entries
+    ]
+    schedules = _schedules(client, prefix) if state is None else []
+    if not found and not schedules:
+        _hint_at_queues(client, prefix)
+    if as_json:
+        listed = {"jobs": [_for_scripts(*each) for each in found]}
+        print_json(listed | {"schedules": schedules} if state is None else listed)
+        return
+    rows = [
+        (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
+        for number, value, job in found
+    ]
+    print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
+    if schedules:
+        click.echo()
+        print_table(["schedule", "when", "last", "next"], [[*map(_text, each.values())] for each in schedules])
+
+
+def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
+    """Describe the schedules. Each record is read by itself, because the node refuses a list with one bad value."""
+    under = records_of(prefix)
+    keys = [key for part in client.stream(msg.ListKeysRequest, under, None, msg.PAGE_MAX, False) for key in part.keys]
+    found = []
+    for key in keys:
+        try:
+            data = client.request(msg.GetRequest, key, False).value or b""
+        except EncodingError:
+            continue
+        if (record := decode_record(data)) is not None or data.startswith(LABEL):
+            found.append(described(decode(key).removeprefix(under), record))
+    return found
+
+
+def _hint_at_queues(client: Client, prefix: str) -> None:
+    """Print a hint on standard error if no queue has this prefix. That is no error, because a queue exists only from
+    its first use."""
+    queues = [decode(key) for part in client.stream(msg.ListQueuesRequest) for key in part.keys]
+    if prefix not in queues:
+        more = f" and {len(queues) - SHOWN:,} more" if len(queues) > SHOWN else ""
+        known = f"The queues are {', '.join(map(brief, queues[:SHOWN]))}{more}" if queues else "There are no queues"
+        click.echo(f"Hint: there is no queue {brief(prefix)}. {known}.", err=True)
+
+
+def _for_scripts(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:
+    """Return the fields of `JobInfo`. If the value can't be shown, it is null, and `unshown` says why."""
+    fields: dict[str, object] = {"number": number, "value": None}
+    try:
+        fields["value"] = for_scripts(decode(value))
+    except (EncodingError, Failure) as error:
+        fields["unshown"] = str(error)
+    return fields | {name: getattr(job, name) for name in ("state", "attempts", "priority", "unique", "error")}
+
+
+def _value(data: bytes) -> str:
+    """Format a value for the table. A value that can't be decoded may be the very reason why its job has failed."""
+    try:
+        return shortened(shown(decode(data)), 40)
+    except EncodingError:
+        return "(can't be decoded here)"
+
+
+def _text(text: str | None) -> str | None:
+    return None if text is None else shortened(shown(text), 200)

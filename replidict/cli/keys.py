@@ -1,0 +1,411 @@
+"""Commands for keys and values: `get`, `set`, `increment`, `delete`, `keys`, `watch`."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from replidict.cli.formats.input_limits import check_size, encode_within, longest_entry
+from replidict.cli.literals import (
+    for_scripts,
+    from_input,
+    hint_at_literal,
+    hint_at_prefix,
+    literal_key_option,
+    printed_option,
+    read,
+    shown,
+    utf8,
+)
+from replidict.cli.options import Seconds, as_json_option, asking, nodes_of, reaching, unknown_if_interrupted
+from replidict.cli.output import Failure, is_terminal, print_json, print_result
+from replidict.client.rpc import Asks, Client, UnreachableError, follow
+from replidict.errors import EncodingError, ReplidictError, brief, counted
+from replidict.fsm.values.codec import decode, decode_key, encode, encode_key, value_of
+from replidict.messages import client_messages as msg
+from replidict.messages.client_messages import EncodedEvent
+from replidict.messages.peer_messages import NUMBER_MAX
+from replidict.options import MiB
+
+# -- keys -------------------------------------------------------------------------------------------------------------
+#
+# Commands for keys and values: `get`, `set`, `increment`, `delete`, `keys`.
+
+
+local_option = click.option("--local", is_flag=True, help="Read the node's own copy, which may be stale.")
+
+
+@click.command()
+@click.argument("key", type=utf8)
+@literal_key_option
+@printed_option
+@click.option("--raw", is_flag=True, help="Print a string or bytes as is, without a newline.")
+@local_option
+@as_json_option
+@asking
+def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, local: bool, as_json: bool) -> None:
+    """Print the value of KEY.
+
+    The value reflects every completed write, unless you pass --local. Exits with status 1 if the key doesn't
+    exist.
+    """
+    name = encode_key(read(key, literal_key))
+    found = client.request(msg.GetRequest, name, not local)
+    if found.value is None:
+        raise Failure(f"there is no key {key!r}")
+    value = value_of(decode, decode_key(name), found.value)
+    if as_json:
+        result = {"key": for_scripts(decode_key(name)), "value": for_scripts(value)}
+        print_json(result | {"type": type(value).__name__, "revision": found.revision})
+    elif raw:
+        if not isinstance(value, str | bytes | bytearray):
+            raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
+        try:
+            click.echo(value.encode() if isinstance(value, str) else value, nl=False)
+        except UnicodeEncodeError as error:
+            raise Failure("the value can't be encoded as UTF-8, so it has no raw form: leave out --raw") from error
+    else:
+        click.echo(shown(value, literal, but="\t\n" if is_terminal(sys.stdout) else None), color=True)
+
+
+def _fence(text: str) -> tuple[str, int]:
+    """Parse NAME:TOKEN. The name may contain colons."""
+    name, _, token = utf8(text).rpartition(":")
+    if not 0 < len(name) <= 1000 or not re.fullmatch("[0-9]{1,19}", token) or int(token) > NUMBER_MAX:
+        raise click.BadParameter(f"{brief(text)} is not a lock's name and token, such as nightly:$REPLIDICT_LOCK_TOKEN")
+    return name, int(token)
+
+
+@click.command("set")
+@click.argument("key", type=utf8)
+@click.argument("value", type=utf8, required=False)
+@literal_key_option
+@click.option("-l", "--literal", is_flag=True, help="Parse the value as JSON or a Python literal.")
+@click.option("--if-absent", is_flag=True, help="Store only if the key doesn't exist.")
+@click.option("--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Store only at revision N.")
+@click.option(
+    "--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Delete the key after a time such as 90s or 30d."
+)
+@click.option("--fence", type=_fence, metavar="NAME:TOKEN", help="Store only if the lock is held with this token.")
+@as_json_option
+@reaching
+def set_value(
+    connect: Callable[[], Client],
+    key: str,
+    value: str | None,
+    literal_key: bool,
+    literal: bool,
+    if_absent: bool,
+    if_revision: int | None,
+    ttl: float | None,
+    fence: tuple[str, int] | None,
+    as_json: bool,
+) -> None:
+    """Set KEY to VALUE, or to the contents of standard input.
+
+    Exit status: 1 condition failed, 3 not stored, 4 unknown, 76 lock lost.
+    """
+    if if_absent and if_revision is not None:
+        raise click.UsageError("--if-absent and --if-revision can't be used together")
+    name = encode_key(read(key, literal_key))
+    if value is None and sys.stdin is None:
+        raise click.UsageError("standard input is closed: give VALUE")
+    try:
+        data = _encode_input(connect, literal) if value is None else encode(read(value, literal))
+    except MemoryError as error:
+        raise Failure("not enough memory to read the value. Nothing was stored") from error
+    # Connect only now: a node disconnects idle clients, and reading standard input may take a while.
+    with connect() as client, unknown_if_interrupted(client):
+        if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
+            check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
+        answer: msg.ConditionAnswer | msg.RevisionAnswer
+        if fence is not None:
+            answer = client.request(msg.SetFencedRequest, name, data, *fence, ttl, if_absent, if_revision)
+        elif ttl is not None:
+            answer = client.request(msg.SetWithTtlRequest, name, data, ttl, if_absent, if_revision)
+        elif if_revision is not None:
+            answer = client.request(msg.ReplaceRequest, name, data, if_revision)
+        elif if_absent:
+            answer = client.request(msg.AddRequest, name, data)
+        else:
+            answer = client.request(msg.SetRequest, name, data)
+        held = isinstance(answer, msg.RevisionAnswer) or answer.held
+        result = {"revision": answer.revision} if isinstance(answer, msg.RevisionAnswer) else {}
+        if as_json:
+            print_json({"done": held, **result})
+        if not held:
+            raise Failure(f"not stored: {key!r} " + ("exists" if if_absent else f"is not at revision {if_revision}"))
+        if value is not None and not literal:
+            hint_at_literal(value)
+        if value is None and data == encode("") and "=" in key:
+            click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
+
+
+def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
+    """Read a value from standard input, and encode it. Reading stops once the input is too large for the node.
+
+    Raises `Failure` if the input is an empty pipe, because the upstream command has probably failed.
+    """
+    data = sys.stdin.buffer.read(MiB)
+    if not data:
+        with suppress(OSError):  # raised if standard input has no file descriptor
+            if stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode):
+                raise Failure("nothing came through the pipe, and nothing was stored: for an empty string write KEY ''")
+    if len(data) < MiB:
+        return encode(from_input(data, literal))
+    with connect() as client:
+        limits = client.request(msg.GetLimitsRequest)
+    longest = longest_entry(limits) if literal else limits.value_bytes
+    data += sys.stdin.buffer.read(max(longest + 1 - len(data), 0))
+    if len(data) > longest:
+        raise Failure(f"standard input is too large: the node takes {limits.value_bytes:,} bytes for a value")
+    return encode_within(from_input(data, literal), limits.value_bytes)
+
+
+@click.command(context_settings={"ignore_unknown_options": True})
+@click.argument("key", type=utf8)
+@click.argument("by", default="1")
+@literal_key_option
+@as_json_option
+@asking
+def increment(client: Client, key: str, by: str, literal_key: bool, as_json: bool) -> None:
+    """Add a number to the value of KEY, and print the result.
+
+    BY defaults to 1, and may be negative or a float. A missing key counts as 0. Exit status: 1 the value is
+    not a number, 3 nothing added, 4 outcome unknown.
+    """
+    amount = read(by, True)
+    if type(amount) not in (int, float):
+        raise click.UsageError(f"{brief(by)} is not a number")
+    name = encode_key(read(key, literal_key))
+    data = encode(amount)
+    nothing = encode(0)
+    result = client.request(msg.IncrementRequest, name, data, nothing)
+    if as_json:
+        print_json(_member("value", result.value))
+    else:
+        click.echo(shown(decode(result.value), True))
+
+
+def _member(name: str, data: bytes) -> dict[str, object]:
+    """Return `{name: value}` for JSON output. If the stored data can't be shown as JSON, the value is null, and an
+    extra member `unshown` gives the reason."""
+    try:
+        return {name: for_scripts(decode(data))}
+    except (EncodingError, Failure) as error:
+        return {name: None, "unshown": str(error)}
+
+
+def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> str | None:
+    """Refuse an option that was given twice. click would silently use the last value."""
+    if len(given) > 1:
+        raise click.BadParameter("give only one, and run the command again for the next")
+    return given[0] if given else None
+
+
+@click.command()
+@click.argument("key", type=utf8, required=False)
+@literal_key_option
+@click.option(
+    "--prefix", type=utf8, multiple=True, callback=_once, metavar="P",
+    help="Atomically delete all keys that begin with P.",
+)  # fmt: skip
+@click.option(
+    "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Delete only if the key is at revision N."
+)
+@as_json_option
+@asking
+def delete(
+    client: Client, key: str | None, literal_key: bool, prefix: str | None, if_revision: int | None, as_json: bool
+) -> None:
+    """Delete KEY, or all keys with a prefix.
+
+    Exits with status 1 if KEY doesn't exist, or is not at the given revision.
+    """
+    if (key is None) is (prefix is None):
+        raise click.UsageError("give KEY or --prefix")
+    if prefix is not None:
+        if if_revision is not None:
+            raise click.UsageError("--if-revision applies to one KEY, and can't be used with --prefix")
+        if not prefix:
+            raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
+        count = client.request(msg.DeletePrefixRequest, prefix).count
+        print_result(as_json, {"done": True, "keys": count}, f"{counted(count, 'key')} removed")
+        if not count:
+            hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
+        return
+    name = encode_key(read(key or "", literal_key))
+    if if_revision is None:
+        held = client.request(msg.DeleteRequest, name).held
+        why = f"there is no key {key!r}"
+    else:
+        held = client.request(msg.DeleteIfRequest, name, if_revision).held
+        why = f"not deleted: {key!r} is not at revision {if_revision}, or does not exist"
+    if as_json:
+        print_json({"done": held})
+    if not held:
+        raise Failure(why)
+
+
+@click.command()
+@click.argument("prefix", type=utf8, default="")
+@literal_key_option
+@printed_option
+@click.option("--values", is_flag=True, help="Also print the values, after a tab.")
+@click.option("--limit", type=click.IntRange(0), metavar="N", help="List at most N keys.  [default: all]")
+@click.option("--after", type=utf8, metavar="KEY", help="List only keys after this one.")
+@local_option
+@as_json_option
+@reaching
+def keys(
+    connect: Callable[[], Client],
+    prefix: str,
+    literal_key: bool,
+    literal: bool,
+    values: bool,
+    limit: int | None,
+    after: str | None,
+    local: bool,
+    as_json: bool,
+) -> None:
+    """List the keys that begin with PREFIX.
+
+    Keys are sorted by code point, and those that aren't strings come last.
+    """
+    start = None if after is None else encode_key(read(after, literal_key))
+    found = _decoded(_pages(connect, values, prefix, start, limit, not local))
+    count = 0
+    if as_json:
+        listed = [
+            {"key": for_scripts(key), "value": for_scripts(value)} if values else for_scripts(key)
+            for key, value in found
+        ]
+        count = len(listed)
+        print_json({"entries" if values else "keys": listed})
+    else:
+        for count, (key, value) in enumerate(found, 1):  # noqa: B007 -- it is used below
+            line = shown(key, literal)
+            click.echo(f"{line}\t{shown(value, literal)}" if values else line, color=True)
+    if not count:
+        hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
+
+
+def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
+    """Decode entries, and yield (key, value) pairs. The values are None if only keys were requested."""
+    for entry in entries:
+        key: Any = entry.key
+        try:
+            key = decode_key(entry.key)
+            yield key, None if entry.value is None else value_of(decode, key, entry.value)
+        except EncodingError as error:  # written by a later release or another codec, or uses an unknown time zone
+            click.echo(f"Warning: skipped the key {brief(key)}: {error}", err=True)
+
+
+def _pages(
+    connect: Callable[[], Client], values: bool, prefix: str, after: bytes | None, limit: int | None, linearizable: bool
+) -> Iterator[msg.EncodedEntry]:
+    """Request the entries in pages, using a new connection for each page.
+
+    A node disconnects a client that has stopped reading, for instance while a pager is waiting for the user. The next
+    page then starts after the last key received.
+    """
+    kind: Callable[..., Asks[Any]] = msg.ListEntriesRequest if values else msg.ListKeysRequest
+    left = limit
+    while left is None or left > 0:
+        wanted = msg.PAGE_MAX if left is None else min(left, msg.PAGE_MAX)
+        count = 0
+        with connect() as client:
+            try:
+                for part in client.stream(kind, prefix, after, wanted, linearizable):
+                    entries = part.entries if values else [msg.EncodedEntry(key, None) for key in part.keys]
+                    yield from (entry for entry in entries if entry.value is not None or not values)
+                    count += len(entries)
+                    after = entries[-1].key
+            except ReplidictError:
+                if not client.lost or not count:
+                    raise
+            else:
+                if count < wanted:
+                    return
+        left = None if left is None else left - count
+
+
+# -- watch ------------------------------------------------------------------------------------------------------------
+#
+# `replidict watch`: prints changes as they are applied, and switches to another node if the connection is lost.
+
+
+@click.command()
+@click.argument("key", type=utf8, required=False)
+@literal_key_option
+@printed_option
+@click.option("--prefix", type=utf8, metavar="P", help="Watch the keys that begin with P.")
+@click.option(
+    "--after", type=click.IntRange(0, NUMBER_MAX), metavar="R", help="Start after revision R.  [default: now]"
+)
+@as_json_option
+@reaching
+def watch(
+    connect: Callable[..., Client],
+    key: str | None,
+    literal_key: bool,
+    literal: bool,
+    prefix: str | None,
+    after: int | None,
+    as_json: bool,
+) -> None:
+    """Print changes as they happen.
+
+    Watches KEY, a prefix, or all keys until Ctrl-C, and switches to another node if the connection is lost. With
+    --json, each line is one revision.
+    """
+    if key is not None and prefix is not None:
+        raise click.UsageError("give KEY or --prefix, not both")
+
+    def moved(why: str, to: str) -> None:
+        click.echo(f"{why}; continuing with {to}", err=True)
+
+    start = (key or prefix or "").rstrip("*")
+    hint_at_prefix(key or prefix, f"--prefix {start}")
+    name = None if key is None else encode_key(read(key, literal_key))
+    nodes = nodes_of(click.get_current_context().params["node"])
+    given = nodes if isinstance(nodes, list) else []
+    try:
+        for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
+            if not as_json:
+                _print(revision, events, literal)
+            elif events:
+                print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
+    except UnreachableError:
+        if not isinstance(nodes, list):
+            nodes.explain_loss()
+        raise
+
+
+def _for_scripts(event: EncodedEvent) -> dict[str, object]:
+    result: dict[str, object] = {"kind": event.kind}
+    for name, data in (("key", event.key), ("value", event.value), ("previous", event.previous)):
+        if data is not None:
+            result |= _member(name, data)
+    return result
+
+
+def _print(revision: int, events: Sequence[EncodedEvent], literal: bool) -> None:
+    for event in events:
+        try:
+            key = decode_key(event.key)
+            value = None if event.value is None else value_of(decode, key, event.value)
+        except EncodingError as error:  # written by a later release, or uses a time zone unknown to this machine
+            click.echo(f"Warning: skipped a change of revision {revision}: {error}", err=True)
+            continue
+        line = f"{revision} {event.kind} {shown(key, literal)}"
+        if event.value is not None:
+            line += " " + shown(value, literal, but="\t" if not sys.stdout.isatty() else "")
+        click.echo(line, color=True)

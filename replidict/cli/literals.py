@@ -1,0 +1,244 @@
+"""Parses keys and values from the command line, and formats them for output.
+
+Rules:
+
+1. By default, arguments are text, and text is printed unchanged. Other types are printed as Python literals, such as
+   b'...'. Text that contains control characters is printed as a literal, too, except in these cases: `get` prints a
+   value unchanged if the output is not a terminal, or if tabs and newlines are its only control characters. `watch`
+   prints a value unchanged if the output is not a terminal and tabs are its only control characters.
+2. With `--literal`, a given value is parsed as JSON or as a Python literal, and all output consists of Python
+   literals, so that a str looks different from other types. With `--literal-key`, a given key is parsed in the same
+   way. Printed literals are valid input: `get --literal | set --literal` copies a value.
+3. A value from standard input is text if it is UTF-8 and bytes otherwise, as over HTTP. With `--literal` it is parsed
+   as a literal, too.
+"""
+
+from __future__ import annotations
+
+import ast
+import datetime as dt
+import json
+import math
+import os
+import re
+import unicodedata
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import click
+
+from replidict.cli.formats.input_limits import (
+    MAX_TOKENS,
+    TOO_DEEP,
+    TOO_MANY_DIGITS,
+    has_too_many_digits,
+    long_ints,
+)
+from replidict.cli.output import Failure, shortened
+from replidict.errors import (
+    brief,
+)
+from replidict.fsm.values.codec import Json, literal, to_json
+from replidict.fsm.values.decoding import MAX_DEPTH
+from replidict.options import MiB
+
+
+def utf8(text: str) -> str:
+    """Decode an argument as UTF-8, whatever the locale. This function can be the `type` of a click parameter."""
+    try:
+        return os.fsencode(text).decode()
+    except UnicodeError:
+        raise click.BadParameter(
+            f"{shortened(ascii(text))} is not UTF-8: give it as a Python literal with escapes"
+        ) from None
+
+
+literal_key_option = click.option("-k", "--literal-key", is_flag=True, help="Parse KEY as JSON or a Python literal.")
+printed_option = click.option("-l", "--literal", is_flag=True, help="Print strings as Python literals, with quotes.")
+
+
+def read(text: str, literal: bool, where: str = "") -> Any:
+    """Return the key or value that was given as `text`. If `literal` is true, the text is parsed as JSON or as a Python
+    literal; otherwise it is returned as it is.
+
+    Raises `click.UsageError` if the text can't be parsed. The error message names `where` as the source of the text, or
+    quotes the text if `where` is empty.
+    """
+    if not literal:
+        return text
+    try:
+        return _literal_of(text)
+    except ValueError as error:
+        raise click.UsageError(f"{where or brief(text)} is neither JSON nor a Python literal: {error}") from None
+
+
+def _literal_of(text: str) -> Any:
+    """Parse JSON or a Python literal. Raises `ValueError` with the reason, or `click.UsageError`."""
+    with long_ints(), warnings.catch_warnings(action="ignore"):  # Python warns of unknown escapes in strings
+        try:
+            return json.loads(text, object_pairs_hook=_unique, parse_float=_finite)
+        except json.JSONDecodeError:
+            pass
+        except RecursionError:
+            raise ValueError(TOO_DEEP) from None
+        except ValueError as error:
+            raise ValueError(TOO_MANY_DIGITS) from error
+        _check_tokens(text)
+        try:
+            return _evaluated(ast.parse(text.strip(), mode="eval").body)
+        except click.UsageError:
+            raise
+        except (MemoryError, RecursionError):  # Python's parser raises either if its stack overflows
+            raise ValueError("it is too large, or nested too deeply") from None
+        except Exception as error:  # the constructors raise errors of many types, such as AttributeError for UUID(5)
+            raise ValueError(TOO_MANY_DIGITS if has_too_many_digits(error) else "a str needs its own quotes") from error
+
+
+_TOKEN = re.compile(
+    r"""\#[^\n]*+
+      | (?P<f>\b(?:f|fr|rf))?
+        (?: "{3}(?>[^"\\]++|\\.|"(?!"{2}))*+"{3} | "(?!"{2})(?>[^"\\\n]++|\\.)*+"
+          | '{3}(?>[^'\\]++|\\.|'(?!'{2}))*+'{3} | '(?!'{2})(?>[^'\\\n]++|\\.)*+' )
+      | (?P<symbol>[^\w\s])""",
+    re.VERBOSE | re.DOTALL | re.IGNORECASE,
+)
+_NESTING = dict.fromkeys("([{", 1) | dict.fromkeys(")]}", -1)
+
+
+def _check_tokens(text: str) -> None:
+    """Raise `ValueError` for text that Python's parser should not see. It needs about a kilobyte for each token, even
+    if the text is cut off, and quadratic time for an f-string."""
+    depth = 0
+    for count, token in enumerate(_TOKEN.finditer(text), 1):
+        depth += _NESTING.get(token["symbol"], 0)
+        if count > MAX_TOKENS:
+            raise ValueError(f"it has more than {MAX_TOKENS:,} strings and symbols, which only valid JSON may have")
+        if depth > 2 * MAX_DEPTH + 2:  # `frozenset({...})` has two brackets for one level
+            raise ValueError(TOO_DEEP)
+        if token["f"]:
+            raise ValueError("an f-string is not a literal")
+        if token["symbol"] in ("'", '"'):
+            raise ValueError("it is cut off, or a quote is not closed")
+    if depth > 0:
+        raise ValueError("it is cut off, or a bracket is not closed")
+
+
+def _unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        raise click.UsageError(f"a key occurs twice in {brief(found)}, or two keys are equal")
+    return found
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if math.isinf(number):
+        raise click.UsageError(f"{shortened(text)} is too large for a float")
+    return number
+
+
+def _bytearray(source: Any = b"", *arguments: Any, **named: Any) -> bytearray:
+    if type(source) is int and source > 4 * MiB:  # a few characters would fill the memory
+        raise click.UsageError(f"bytearray({brief(source)}) is too large: pass the bytes on standard input")
+    return bytearray(source, *arguments, **named)
+
+
+_CONSTRUCTORS: dict[str, Callable[..., Any]] = {
+    "bytearray": _bytearray,
+    **{kind.__name__: kind for kind in (set, frozenset, Decimal, UUID)},
+    **{f"datetime.{kind.__name__}": kind for kind in (dt.datetime, dt.date, dt.time, dt.timedelta, dt.timezone)},
+    "zoneinfo.ZoneInfo": ZoneInfo,
+}
+"""The calls that may appear in the `repr` of stored values, by name."""
+
+_CONSTANTS = {"nan": math.nan, "inf": math.inf, "datetime.timezone.utc": dt.UTC}
+"""Names that may appear in the `repr` of stored values, in addition to Python literals."""
+
+
+def _evaluated(node: ast.expr) -> Any:
+    """Like `ast.literal_eval`, but for all types that a dict can store. Also raises whatever the constructors of these
+    types raise."""
+    match node:
+        case ast.Tuple():
+            return tuple(map(_evaluated, node.elts))
+        case ast.List():
+            return list(map(_evaluated, node.elts))
+        case ast.Set():
+            return set(map(_evaluated, node.elts))
+        case ast.Dict() if None not in node.keys:
+            return _unique(
+                [(_evaluated(key), _evaluated(value)) for key, value in zip(node.keys, node.values, strict=True) if key]
+            )
+        case ast.Name() | ast.Attribute():
+            return _CONSTANTS[ast.unparse(node)]
+        case ast.UnaryOp(op=ast.USub(), operand=ast.Name()):
+            return -_evaluated(node.operand)
+        case ast.Call():
+            named = {each.arg or "": _evaluated(each.value) for each in node.keywords}
+            return _CONSTRUCTORS[ast.unparse(node.func)](*map(_evaluated, node.args), **named)
+        case ast.Constant(value=float() as number) if math.isinf(number):
+            return _finite(ast.unparse(node))
+        case _:
+            return ast.literal_eval(node)
+
+
+def hint_at_literal(text: str) -> None:
+    """Print a hint on standard error if a value was stored as text but looks like a literal of another type."""
+    try:
+        kind = type(_literal_of(text)).__name__
+    except (ValueError, click.UsageError):
+        return
+    click.echo(f"Hint: {brief(text)} was stored as a str; with --literal, it would be of type {kind}.", err=True)
+
+
+def hint_at_prefix(text: str | None, instead: str) -> None:
+    """Print a hint on standard error if a key or prefix ends in `*`, because patterns are not supported."""
+    if text is not None and text.endswith("*"):
+        click.echo(f"Hint: {brief(text)} is not a pattern: for all keys with this prefix, give {instead}", err=True)
+
+
+def from_input(data: bytes, literal: bool) -> Any:
+    """Convert data from standard input to a value (rule 3). Raises `click.UsageError` if `literal` is true and the data
+    is not a valid literal."""
+    value = text_or_bytes(data)
+    if not literal:
+        return value
+    if isinstance(value, bytes):
+        raise click.UsageError("standard input is not UTF-8, so not a literal: leave out --literal")
+    return read(value.removeprefix("\ufeff"), literal, "standard input")
+
+
+def text_or_bytes(data: bytes) -> str | bytes:
+    """Return data as a str if it is UTF-8, and unchanged otherwise."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
+    """Format a key or value as human-readable text (rules 1 and 2).
+
+    Control characters are escaped, because they could confuse a terminal or a line-based program. `but` lists the
+    exceptions; None allows them all.
+    """
+    if type(value) is str and not as_literal:
+        odd = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
+        with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
+            value.encode()
+            if not odd:
+                return value
+    return literal(value)
+
+
+def for_scripts(value: Any) -> Json:
+    """Return a key or value as JSON. Raises `Failure` if that is impossible."""
+    try:
+        return Json(to_json(value))
+    except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
+        raise Failure(f"JSON can't represent {brief(value)}: {error}; leave out --json") from None

@@ -1,0 +1,299 @@
+"""`replidict lock`: runs a command while it holds a lock.
+
+Rules:
+
+1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command and its descendants
+   get SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, they get SIGKILL.
+2. The lock is released only after all of them have ended. Those that got SIGTERM together with the command may
+   outlive it by `CLEAN_UP_SECONDS`. Whatever is left then gets SIGTERM, and SIGKILL a second later.
+3. Only a daemon, which has a session of its own, may outlive a command that ends normally: one that exits by itself,
+   and was not told to stop. A process that was started just before has a second to become a daemon.
+4. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
+   exit status is then `LOST`.
+5. After Ctrl-C, this process releases the lock and dies of SIGINT. Otherwise, a calling shell script would continue.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import click
+
+from replidict.api.internals import core_of
+from replidict.api.locks import Held, Lock, current_holders, is_held, lock_spec, renewed_at
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.cli.literals import shown, utf8
+from replidict.cli.local_node import LocalNode
+from replidict.cli.options import Protection, Seconds, node_options, nodes_of, reachable
+from replidict.cli.output import LOST, NO_ANSWER, Failure, as_unreachable
+from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
+from replidict.options import CLOCK_DRIFT
+from replidict.runtime.operating_system import SECONDS_MAX
+from replidict.runtime.threads import clock
+
+if sys.platform == "win32":
+    ProcessGroup = Any
+    WatchdogEnded = Exception
+else:
+    from replidict.cli.process_group import ProcessGroup, WatchdogEnded
+
+BUSY = 75
+"""The exit status if the lock is not free. It is `EX_TEMPFAIL`."""
+
+NOT_EXECUTABLE = 126
+"""A shell's exit status for a command that can't be executed."""
+
+NOT_FOUND = 127
+"""A shell's exit status for a command that doesn't exist."""
+
+START_BEFORE = 0.5
+"""The command is not started if the last renewal is older than this fraction of the ttl (rule 1)."""
+
+TERMINATE_AT = 0.7
+"""The fraction of the ttl without a renewal after which the command is asked to end."""
+
+KILL_AT = 1 - CLOCK_DRIFT
+"""The fraction of the ttl without a renewal after which the command is killed."""
+
+SHORTEST_TTL = 0.1
+"""With a shorter ttl, a lock may expire each time before the command can start."""
+
+LEFTOVER_SECONDS = 1.0
+"""How long processes that outlive the command have before they get the next signal (rules 2 and 3)."""
+
+CLEAN_UP_SECONDS = 30.0
+"""How long processes that got SIGTERM may outlive the command (rule 2). One that ignores it must not keep the lock."""
+
+CONFIRM_SECONDS = 3.0
+"""After a wait in vain, how long a majority has to confirm that somebody else holds the lock."""
+
+POLL_SECONDS = 0.05
+"""The longest time between two looks at the lock and the command."""
+
+STOPPING = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM")
+PASSED_ON = (*STOPPING, "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGTSTP")
+
+
+@click.command()
+@click.argument("name", type=utf8)
+@click.argument("command", metavar="-- COMMAND [ARGUMENT]...", nargs=-1, type=click.UNPROCESSED)
+@click.option("--shared", is_flag=True, help="Hold the lock together with other shared holders.")
+@click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
+@click.option("--wait", type=Seconds(0), metavar="TIME", help="Give up after this time, instead of never.")
+@click.option(
+    "--ttl", type=Seconds(SHORTEST_TTL), default=10.0, show_default=True, metavar="TIME",
+    help="How long a dead holder keeps it.",
+)  # fmt: skip
+@node_options
+def lock(
+    name: str,
+    command: tuple[str, ...],
+    shared: bool,
+    no_wait: bool,
+    wait: float | None,
+    ttl: float,
+    node: str,
+    timeout: float,
+    protection: Protection,
+) -> None:
+    """Run a command while holding a lock.
+
+    The exit status is the command's, 75 if the lock is taken, 6 if the cluster can't be reached, or 76 if the lock was
+    lost. The fencing token is in REPLIDICT_LOCK_TOKEN. On SIGTERM, the lock is kept until the command has ended. Its
+    descendants then get 30 seconds more to clean up.
+    """
+    if not command:
+        raise click.UsageError("give the command to run: replidict lock NAME -- COMMAND")
+    if no_wait and wait is not None:
+        raise click.UsageError("give either --no-wait or --wait, not both")
+    if sys.platform == "win32":
+        raise Failure("lock needs process groups, which Windows lacks: use d.lock() in a Python program instead")
+    info = os.fsencode(os.path.basename(command[0])).decode(errors="replace")[:100]  # arguments may be secret
+    lock_spec(name, ttl, shared, info)  # check the arguments before connecting
+    with (
+        _dying_if_interrupted(),
+        _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
+        closing(ProcessGroup()) as group,
+        connect_without_copy(nodes_of(node), timeout, protection) as d,
+    ):
+        try:
+            d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
+        except ReadTimeout as error:
+            raise _no_majority(name) from error
+        wanted = d.lock(name, ttl=ttl, shared=shared, info=info)
+        held = _acquire(d, wanted, ttl, 0.0 if no_wait else inf if wait is None else wait)
+        with closing(group):  # before the dict is closed, which frees the lock
+            status = _run(group, command, held, ttl)
+        try:
+            wanted.release()
+        except LockLost as error:
+            raise Failure(f"{error}. The command has exited with status {status}", LOST) from error
+    if group.was_interrupted:
+        _die_of_sigint(with_job=group.was_interrupted_by_terminal)
+    raise click.exceptions.Exit(status)
+
+
+def connect_without_copy(
+    nodes: list[str] | LocalNode, timeout: float, protection: Protection
+) -> ReplicatedDict[Any, Any]:
+    """Connect to a cluster for a command that needs more than single requests."""
+    if isinstance(nodes := reachable(nodes, timeout, protection), LocalNode):
+        return nodes.open(timeout)
+    with as_unreachable():
+        return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
+
+
+@contextmanager
+def _handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
+    """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
+    before = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
+    try:
+        for number in before:
+            signal.signal(number, lambda number, _: handler(number))
+        yield
+    finally:
+        for number, old in before.items():
+            signal.signal(number, old)
+
+
+def _give_up(number: int) -> None:
+    """Exit through an exception, so that the request for the lock is withdrawn and doesn't hold up others."""
+    raise SystemExit(128 + number)
+
+
+@contextmanager
+def _dying_if_interrupted() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        _die_of_sigint(with_job=False)
+        raise
+
+
+def _die_of_sigint(*, with_job: bool) -> None:
+    """Follow rule 5. `with_job` also signals this process's group, which has missed Ctrl-C if the command had the
+    terminal. Returns if the signal is blocked, or if this is the first process of a container."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    os.kill(0 if with_job else os.getpid(), signal.SIGINT)
+
+
+def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: float) -> Held:
+    """Wait for the lock for up to `seconds`. Raises `Failure` if somebody else has it, or there is no majority."""
+    deadline = clock() + seconds
+    while True:
+        if not wanted.acquire(timeout=None if seconds > SECONDS_MAX else max(deadline - clock(), 0.0)):
+            _fail_unless_free(d, wanted.name)
+            continue
+        held = wanted.held
+        assert held is not None
+        while clock() > renewed_at(held) + START_BEFORE * ttl and not held.lost.wait(POLL_SECONDS):
+            pass
+        if is_held(held):
+            return held
+        with suppress(LockLost):
+            wanted.release()
+        if clock() > deadline:
+            raise Failure(f"the lock {held.name!r} was lost before the command could start: use a longer --ttl", LOST)
+
+
+def _fail_unless_free(d: ReplicatedDict[Any, Any], name: str) -> None:
+    """Find out why a lock was not acquired, and raise `Failure`. Returns if the lock has become free meanwhile."""
+    core = core_of(d)
+    try:
+        holders = core.run(current_holders, name, min(core.timeout, CONFIRM_SECONDS))
+    except (NotCommitted, OutcomeUnknown) as error:
+        raise _no_majority(name) from error
+    if holders:
+        info = f" ({holders[0].info})" if holders[0].info else ""
+        raise Failure(f"the lock {name!r} is held by {shown(holders[0].holder + info)}", BUSY)
+
+
+def _no_majority(name: str) -> Failure:
+    why = f"the lock {name!r} was not acquired, because no majority of the cluster could be reached"
+    return Failure(f"{why}. The command was not run", NO_ANSWER)
+
+
+def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) -> int:
+    """Run the command, pass signals on to it, and return its exit status. Raises `Failure` if it can't be started, or
+    has to be ended for the sake of the lock."""
+    if sys.platform == "win32":
+        raise NotImplementedError  # `lock` has refused already
+    signals = SimpleQueue[int]()
+    held.on_lost(partial(signals.put, signal.SIGCHLD))  # only wakes the loop
+    with _handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
+        try:
+            group.start(command, {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl)
+            return _supervise(group, held, ttl, signals)
+        except OSError as error:
+            status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+            raise Failure(f"can't run {command[0]!r}: {error.strerror}", status) from error
+        except LockLost as error:
+            raise Failure(f"{error}. The command was killed", LOST) from error
+        except WatchdogEnded as error:
+            raise Failure(f"the command under the lock {held.name!r} {error}", LOST) from error
+
+
+def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> int:
+    """Follow the rules until the command has ended, and return its exit status as a shell reports it."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    was_terminated = False
+    was_told_to_stop = False
+    for_leftovers: Iterator[int] | None = None
+    running_at = clock()
+    while True:
+        held.check()
+        exited = group.poll()
+        group.follow_stop(partial(is_held, held))
+        renewed = renewed_at(held)
+        group.kill_at(renewed + KILL_AT * ttl)
+        if exited is None:
+            running_at = clock()
+        if exited is not None and (clock() >= running_at + CLEAN_UP_SECONDS or not group.is_terminating()):
+            is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
+            for_leftovers = for_leftovers or _signals_for_leftovers(is_normal)
+            if (due := next(for_leftovers, None)) is None or not group.send_to_all(due, daemons=not is_normal):
+                break
+        elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
+            was_terminated = group.terminate()
+        with suppress(Empty):
+            number = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
+            was_told_to_stop |= number.name in STOPPING
+            if number == signal.SIGTERM:  # a script's trap has to wait for its current step, even one under `timeout`
+                group.terminate()
+            elif number != signal.SIGCHLD:
+                group.send(number)
+    held.check()
+    if is_normal:
+        group.spare_daemons()
+    if was_terminated:
+        raise Failure(
+            f"the lock {held.name!r} was not renewed for {TERMINATE_AT * ttl:.3g} s, so the command got SIGTERM. It "
+            f"has exited with status {_as_in_a_shell(exited)}. Check that a majority can be reached, or use a longer "
+            "--ttl",
+            LOST,
+        )
+    return _as_in_a_shell(exited)
+
+
+def _signals_for_leftovers(is_normal: bool) -> Iterator[int]:
+    """Yield the signal that is due for the processes that outlive the command, or 0 if none is (rules 2 and 3)."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    for number in [0] * is_normal + [signal.SIGTERM, signal.SIGKILL]:
+        until = clock() + LEFTOVER_SECONDS
+        yield number
+        while clock() < until:
+            yield number if number == signal.SIGKILL else 0
+
+
+def _as_in_a_shell(status: int) -> int:
+    return status if status >= 0 else 128 - status

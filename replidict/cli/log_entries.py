@@ -1,0 +1,95 @@
+"""Describes log entries in words, for `replidict inspect`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from replidict.cli.output import (
+    shortened,
+    size,
+)
+from replidict.errors import EncodingError, noun_for
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key, literal
+
+T = TypeVar("T")
+
+SHOWN = 3
+"""At most this many writes are shown for each log entry, and at most this many keys for each write."""
+
+
+def described(command: bytes) -> str:
+    """Describe the encoded command of a log entry in words."""
+    try:
+        decoded = cmd.decode(command)
+    except ValueError:
+        return "a command unknown to this release: upgrade replidict"
+    match decoded:
+        case cmd.NoOp() | cmd.BeginTerm():
+            return "a leader begins its term"
+        case cmd.OpenSession():
+            return "a session begins"
+        case cmd.Batch(operations=operations):
+            return _some(operations, _operation, "; ") or "no writes"
+        case cmd.Configuration(voters=voters, learners=learners):
+            return f"voters {' '.join(voters)}" + (f", learners {' '.join(learners)}" if learners else "")
+        case cmd.RaiseLevel(level=level):
+            return f"the feature level is {level}"
+        case cmd.SetLimits(members=members):
+            return f"the dict may grow to {size(min(members.values()))}" if members else "the dict has no size limit"
+        case cmd.Tick(milliseconds=milliseconds):
+            return f"the cluster's clock shows {milliseconds / 1000:.3f} s"
+
+
+def _operation(operation: cmd.Part) -> str:
+    fields = msgspec.structs.asdict(operation)
+    words = operation.traits.words.format_map({name: _field(name, value) for name, value in fields.items()})
+    match operation:
+        case cmd.Remove(last=True):
+            return f"popitem {_field('key', operation.key)} if at revision {operation.revision}"
+        case cmd.Take(key=None):
+            return "popitem"
+        case cmd.Expire(ttl_ms=None):
+            return f"expire {_field('key', operation.key)} never"
+        case cmd.DatedAdd(ttl_ms=int()) | cmd.DatedIncrement(ttl_ms=int()):
+            return f"{words}, for {_field('ttl_ms', operation.ttl_ms)} if new"
+        case cmd.Expiring(ttl_ms=ttl_ms, lease=lease):
+            for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
+            return words + for_how_long + ("" if lease is None else f" with lease {lease}")
+        case cmd.Transact(checks=checks, whole=whole):
+            seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
+            seen += [] if whole is None else [f"all at revision {whole}"]
+            for keys, count, newest in operation.ranges if isinstance(operation, cmd.TransactUnder) else ():
+                bounds = f" from {literal(keys.first)}" if keys.first else ""
+                bounds += "" if keys.behind is None else f" before {literal(keys.behind)}"
+                seen.append(
+                    f"{count} {noun_for(count, 'key')} under {literal(keys.prefix)}{bounds} up to revision {newest}"
+                )
+            return f"{words} if {_some(seen, str)}" if seen else words
+    return words
+
+
+def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
+    more = len(items) - SHOWN
+    return between.join(map(words, items[:SHOWN])) + (f"{between}and {more} more" if more > 0 else "")
+
+
+def _field(name: str, value: Any) -> str:
+    """Describe the value of the field `name` of an operation."""
+    if name == "operation":
+        return _operation(value)
+    if name == "writes":
+        return _some(value, _operation) or "no writes"
+    if name == "items":
+        return _some(value, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
+    if isinstance(value, bytes):
+        try:
+            return shortened(literal((decode_key if name == "key" else DEFAULT_CODEC.decode)(value)), 40)
+        except EncodingError:  # encoded by the program's own codec
+            return shortened(repr(value), 40)
+    if isinstance(value, list):
+        return _some(value, str)
+    return f"{value / 1000:g} s" if name == "ttl_ms" and value is not None else shortened(literal(value))

@@ -1,0 +1,318 @@
+"""The command group `replidict`, and the command `serve`."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+from typing_extensions import override
+
+from replidict.cli.options import PATH, Protection, protected
+from replidict.cli.output import Failure, errors_as_messages, prepare_streams, require_stdout
+from replidict.errors import ReplidictError
+from replidict.options import OPTION_TYPES, VOTER_COUNT, Options, parse_option
+from replidict.security import is_same
+from replidict.storage.directory import FILE_NAME
+
+# -- serve ------------------------------------------------------------------------------------------------------------
+#
+# `replidict serve`: runs a node and its HTTP interface.
+#
+# Rules:
+#
+# 1. The same command line works for every start. If the data directory already contains a node, that node does not
+#    found or join a cluster again.
+# 2. The HTTP modules are imported only when `serve` runs, so that all other commands work without the extra
+#    `replidict[serve]`.
+
+
+logger = logging.getLogger(__name__)
+
+
+def _option_type(name: str) -> Callable[[object], object]:
+    """Return the type of the flag for a field of `Options`."""
+
+    def value(given: object) -> object:
+        try:
+            return parse_option(name, given) if isinstance(given, str) else given  # only a default is not a str
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+
+    return value
+
+
+def _duration_flag(name: str, text: str, shows_default: bool = True) -> Callable[[Callable[..., Any]], Any]:
+    """Return the flag for a field of `Options` that is a duration. `text` is its help."""
+    return click.option(
+        f"--{name.replace('_', '-')}", type=_option_type(name), default=getattr(Options, name),
+        show_default=shows_default, metavar="TIME", help=text,
+    )  # fmt: skip
+
+
+@click.command()
+@click.option("--id", "name", help="Name in log messages.  [default: host name]")
+@click.option("--addr", required=True, metavar="HOST:PORT", help="Address that other nodes connect to.")
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on.  [default: --addr]")
+@click.option("--http", required=True, metavar="[HOST]:PORT", help="Address for HTTP.")
+@click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
+@click.option("--bootstrap", is_flag=True, help="Create a new cluster on the first start.")
+@click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
+@click.option("--join", metavar="HOST:PORT", help="Join this member's cluster.")
+@click.option(
+    "--discover", multiple=True, envvar="REPLIDICT_DISCOVER", metavar="HOST:PORT",
+    help="Find the other nodes here; may be repeated.",
+)  # fmt: skip
+@click.option(
+    "--voter-count", type=click.IntRange(1), envvar="REPLIDICT_VOTER_COUNT", metavar="N",
+    help=f"Voters with --discover. Default: {VOTER_COUNT}.",
+)  # fmt: skip
+@click.option("--zone", envvar="REPLIDICT_ZONE", metavar="NAME", help="Zone or rack; votes are spread over them.")
+@click.option("--no-vote", is_flag=True, help="With --join or --discover: never vote.")
+@click.option(
+    "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
+    help="Highest leads; 0 hands over. Default: 1.",
+)  # fmt: skip
+@_duration_flag("heartbeat", "Time between heartbeats.")
+@_duration_flag("election_timeout", "Wait before an election.")
+@_duration_flag("replace_after", "Wait to replace a voter.")
+@_duration_flag("forget_after", "Wait to forget a standby.")
+@click.option(
+    "--max-dict-bytes", type=_option_type("max_dict_bytes"), envvar="REPLIDICT_MAX_DICT_BYTES", metavar="SIZE",
+    help="As 2GiB. Default: by memory.",
+)  # fmt: skip
+@click.option("--archive", envvar="REPLIDICT_ARCHIVE", metavar="URL", help="Keep a copy in this folder or bucket.")
+@_duration_flag("archive_interval", "Time between uploads.")
+@_duration_flag("archive_retain", "History to keep.  [default: 7d]", shows_default=False)
+@click.option("--option", "assignments", multiple=True, metavar="NAME=VALUE", help="Any of Options; may be repeated.")
+@protected
+@click.option("--require-encryption", is_flag=True, help="Refuse to run without a secret or TLS.")
+@click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
+def serve(
+    name: str | None,
+    addr: str,
+    listen: str | None,
+    http: str,
+    data: Path | None,
+    bootstrap: bool,
+    peers: tuple[str, ...],
+    join: str | None,
+    discover: tuple[str, ...],
+    voter_count: int | None,
+    zone: str | None,
+    no_vote: bool,
+    leader_priority: int,
+    archive: str | None,
+    protection: Protection,
+    http_token_file: Path | None,
+    assignments: tuple[str, ...],
+    **option_flags: Any,
+) -> None:
+    """Run a node, and serve its dict over HTTP."""
+    options = _options_of(option_flags, assignments)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    # The default directory is not named after the host, because the host name may change.
+    directory = data if data is not None else Path(f"{name or 'node'}.replidict")
+    name = name or socket.gethostname()
+    if join is not None and (bootstrap or peers):
+        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer found a new one: not both")
+    if discover and (bootstrap or peers or join is not None):
+        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
+    if voter_count is not None and not discover:
+        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
+    if no_vote and join is None and not discover:
+        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
+    entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
+    for_new_node = bootstrap or peers or join is not None
+    if discover:
+        entering = {"discover": ",".join(discover), "voter": not no_vote}
+    elif (directory / FILE_NAME).exists():
+        if for_new_node:
+            logger.info("%s: %s has a node already", name, directory)
+        # An existing node checks that these addresses belong to its own cluster, or takes them as a correction.
+        entering = {"peers": peers}
+        with suppress(ReplidictError):  # an invalid address can't be checked
+            if join is not None and not is_same(join, addr):
+                entering = {"join": join, "voter": not no_vote}
+    elif not for_new_node:
+        raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
+    try:
+        from replidict.http import server
+    except ModuleNotFoundError as error:
+        advice = "In a clone of replidict, run: pip install '.[serve]'"
+        raise Failure(f"serve needs {error.name}, from replidict[serve]. {advice}") from error
+    node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
+    node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
+    server.run(name, directory, http, http_token_file, options, node)
+
+
+def _options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
+    """Combine the flags that are named after options with the arguments of `--option`. Raises `click.UsageError` or
+    `ValueError` if one is invalid, or if they contradict each other."""
+    source_of = click.get_current_context().get_parameter_source
+    given = {name: value for name, value in flags.items() if source_of(name) is ParameterSource.COMMANDLINE}
+    for assignment in assignments:
+        try:
+            name, value = _parse_assignment(assignment)
+        except ValueError as error:
+            raise click.UsageError(f"--option {assignment!r}: {error}") from None
+        if name in given and given[name] != value:
+            raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
+        given[name] = value
+    return Options(**flags | given)
+
+
+def _parse_assignment(assignment: str) -> tuple[str, object]:
+    name, _, text = (part.strip() for part in assignment.partition("="))
+    name = name.replace("-", "_")
+    if not text:
+        raise ValueError("write NAME=VALUE, as in lease_reads=true")
+    if name not in OPTION_TYPES:
+        similar = get_close_matches(name.lower(), OPTION_TYPES, 1)
+        advice = f"Did you mean {similar[0]}?" if similar else f"The options are {', '.join(OPTION_TYPES)}"
+        raise ValueError(f"there is no such option. {advice}")
+    return name, parse_option(name, text)
+
+
+# -- main -------------------------------------------------------------------------------------------------------------
+#
+# The command group `replidict`.
+
+
+_DEFINED_AT = {
+    "serve": "main.serve",
+    "status": "cluster.status",
+    "get": "keys.get",
+    "set": "keys.set_value",
+    "increment": "keys.increment",
+    "delete": "keys.delete",
+    "keys": "keys.keys",
+    "watch": "keys.watch",
+    "export": "export.export",
+    "import": "import_file.import_file",
+    "jobs": "jobs.jobs",
+    "lock": "lock.lock",
+    "locks": "cluster.locks",
+    "break-lock": "cluster.break_lock",
+    "quota": "quota.quota_commands",
+    "usage": "usage.usage",
+    "clients": "usage.clients",
+    "members": "cluster.members",
+    "add": "cluster.add",
+    "remove": "cluster.remove",
+    "transfer": "cluster.transfer",
+    "token": "tokens.token_commands",
+    "backup": "disk.backup",
+    "history": "undo.history",
+    "revert": "undo.revert",
+    "restore": "undo.restore",
+    "recover": "disk.recover",
+    "inspect": "disk.inspect_node",
+    "bench": "cluster.bench",
+}
+"""The module and the function of each command, in the order of the help."""
+
+SILENT = {"set", "delete", "serve", "lock"}
+"""Commands that print no result by default, so they also work if standard output is closed."""
+
+
+@cache
+def _load_command(name: str) -> click.Command:
+    module, function = _DEFINED_AT[name].split(".")
+    command: click.Command = getattr(import_module(f"replidict.cli.{module}"), function)
+    for each in (command, *(command.commands.values() if isinstance(command, click.Group) else ())):
+        assert each.callback is not None
+        each.callback = errors_as_messages()(each.callback)
+        _warn_of_repeats(each)
+    return command
+
+
+def _warn_of_repeats(command: click.Command) -> None:
+    """Make a command warn of an option that takes one value, but was given several. click uses the last one."""
+    parse = command.parse_args
+
+    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+        _, _, given = command.make_parser(ctx).parse_args(args.copy())
+        for option, count in Counter(given).items():
+            if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+                click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
+        return parse(ctx, args)
+
+    command.parse_args = parse_args  # type: ignore[method-assign]
+
+
+class _LazyCommands(Mapping[str, click.Command]):
+    """The commands by name. Each is imported when it is first needed."""
+
+    @override
+    def __getitem__(self, name: str) -> click.Command:
+        return _load_command(name)
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(_DEFINED_AT)
+
+    @override
+    def __len__(self) -> int:
+        return len(_DEFINED_AT)
+
+
+class _Commands(click.Group):
+    """A command group that lists its commands in their given order. If an argument is mistaken for an option,
+    the error explains how to pass it."""
+
+    @override
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        gc.freeze()  # otherwise, collecting the imported modules at exit takes a fifth of a short command's time
+        return super().__call__(*arguments, **named)
+
+    @override
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.commands)
+
+    @override
+    def make_context(self, *arguments: Any, **named: Any) -> click.Context:
+        prepare_streams()
+        with errors_as_messages():  # --help and --version print here
+            return super().make_context(*arguments, **named)
+
+    @override
+    def invoke(self, ctx: click.Context) -> Any:
+        with errors_as_messages():
+            try:
+                return super().invoke(ctx)
+            except click.NoSuchOption as error:
+                command = ctx.invoked_subcommand
+                option = error.option_name
+                if command in ("keys", "export") and option == "--prefix":  # other commands have this option
+                    hint = f"the prefix is an argument: {command} PREFIX"
+                elif command == "set" and not error.possibilities:
+                    hint = "if it is the value, write -- before it: set KEY -- -5"
+                elif command == "lock" and not error.possibilities:
+                    hint = "if it belongs to the command, write -- before that: lock NAME -- COMMAND"
+                else:
+                    raise
+                raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None
+
+
+@click.group(
+    cls=_Commands,
+    commands=_LazyCommands(),
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
+)
+@click.version_option(package_name="replidict", message="replidict %(version)s")
+@click.pass_context
+def main(ctx: click.Context) -> None:
+    """A dict that survives the loss of the machine it runs on."""
+    if ctx.invoked_subcommand not in SILENT:
+        require_stdout()

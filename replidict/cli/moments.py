@@ -1,0 +1,157 @@
+"""Reads `--at`: a revision, or a time as people type and paste it.
+
+Libraries such as dateutil guess what `03.45` or `01/02` means. A wrong guess restores the wrong state, so this module
+accepts only forms that have one meaning.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+import time
+from contextlib import suppress
+from zoneinfo import ZoneInfo
+
+import click
+
+from replidict.options import DURATION, parse_duration
+from replidict.storage.archive.files import local_time
+from replidict.storage.archive.replay import When
+
+_AGO = re.compile(rf"(?!.*ms)({DURATION}),? ago")  # whoever types "5ms ago" probably means minutes
+# File names can't have colons on every system, so they often have 14-05 for 14:05.
+_DASHED = re.compile(r"(\d{4}-?\d\d-?\d\d)([^\d+])(\d\d-\d\d(?:-\d\d)?)(?![\d:])(.*)")
+_CLOCK = re.compile(
+    r"(?:(?P<date>.*?)(?:,? |(?<=\d)[t_]|(?<=\d{4}):))?(?P<hour>\d\d?):(?P<minute>\d\d)"
+    r"(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?(?: ?(?P<half>[ap]m)\b)?(?P<early_year> \d{4})?"
+    r"(?: ?(?P<zone>[a-z+-].*?))??(?P<year> \d{4})?",
+    re.IGNORECASE,
+)
+_OFFSET = re.compile(r"(?:UTC|GMT)?([+-])(\d\d?)(?::?([0-5]\d))?(?: [A-Z]+|\[.*\])?")
+# Only seconds may have a fraction: `fromisoformat` would read 03.45 as 03:00:00.45.
+_ISO = re.compile(
+    r"\d{4}-?(\d\d-?\d\d|W\d\d(-?\d)?)([^\d+]\d\d(:?\d\d(:?\d\d([.,]\d+)?)?)?( ?(Z|[+-]\d\d(:?[0-5]\d){0,2}))?)?"
+)
+_WEEKDAY = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]* ")
+_DATES = ("%Y-%m-%d", "%Y/%m/%d", "%b %d %Y", "%B %d %Y", "%d %b %Y", "%d %B %Y", "%d/%b/%Y", "%d.%m.%Y")
+
+
+class _Unclear(Exception):
+    """The text looks like a time, but can't be used. The message continues a sentence that begins with the text."""
+
+
+def parse_moment(text: str, now: dt.datetime | None = None) -> When:
+    """Return the revision or the time that a text means. Raises `click.BadParameter` with the reason otherwise."""
+    text = " ".join(text.split())
+    now = now or dt.datetime.now(dt.UTC)
+    try:
+        if re.fullmatch(r"0\d[0-5]\d", text):
+            raise _Unclear(f"is ambiguous: write {text[:2]}:{text[2:]} for the time, or {int(text)} for the revision")
+        if re.fullmatch(r"\d{1,3}(,\d{3})+", text):
+            raise _Unclear(f"has commas: write the revision as {text.replace(',', '')}")
+        if text.isdecimal():
+            return int(text)
+        found = _parse_time(text, now)
+        if found > now:
+            raise _Unclear(
+                f"is in the future: it means {local_time(found.timestamp())}, and now it is "
+                f"{local_time(now.timestamp())}. Add the day or the time zone, as in 'yesterday 23:50' or '03:05 UTC'"
+            )
+        local_time(found.timestamp())  # refuses a year that can't be shown
+    except _Unclear as why:
+        raise click.BadParameter(f"{text!r} {why}") from None
+    except (ValueError, OverflowError, OSError):
+        raise click.BadParameter(
+            f"{text!r} is neither a revision, nor a time such as '14:05', '2026-12-26 14:05 UTC' or '1h30m ago'"
+        ) from None
+    return found
+
+
+def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
+    if text.lower() == "now":
+        return now
+    if ago := _AGO.fullmatch(text.lower()):
+        return now - dt.timedelta(seconds=parse_duration(ago[1]))
+    text = _with_colons(text)
+    if re.fullmatch(r"@\d+(\.\d+)?|\d{10}\.\d+", text):  # a Unix time, as `--json` prints it
+        return dt.datetime.fromtimestamp(float(text.lstrip("@")), dt.UTC)
+    if _ISO.fullmatch(text):
+        return _with_offset(dt.datetime.fromisoformat(re.sub(" (?=[Z+-])", "", text)))
+    if (match := _CLOCK.fullmatch(text)) is None:
+        if re.search(r"(^|[ T])\d\d?(:\d\d)?[.,]\d", text):
+            raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")
+        raise ValueError(text)
+    hour = int(match["hour"])
+    name = match["zone"] or ""
+    if match["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(text)
+        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
+    microseconds = int((match["fraction"] or "")[:6].ljust(6, "0"))
+    clock = dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
+    zone = _parse_zone(name)
+    day = _parse_date(
+        (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or ""), now.astimezone(zone).date()
+    )
+    return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else name.upper())
+
+
+def _with_colons(text: str) -> str:
+    """Turn `2026-12-28_14-05` into `2026-12-28 14:05`. Any other form is returned unchanged."""
+    if (match := _DASHED.fullmatch(text)) is None:
+        return text
+    day, separator, clock, zone = match.groups()
+    hour, minute, *second = clock.split("-")
+    if separator in "Tt " and not (second or zone):  # in ISO 8601, this is an hour and its offset from UTC
+        raise _Unclear(f"is ambiguous: write {hour}:{minute} for the time, or {hour}:00-{minute}:00 for an offset")
+    return f"{day} {clock.replace('-', ':')}{zone}"
+
+
+def _parse_zone(name: str) -> dt.tzinfo | None:
+    """Return the time zone with this name or offset, or None for the local one."""
+    if name.upper() in ("Z", "UTC", "GMT"):
+        return dt.UTC
+    if offset := _OFFSET.fullmatch(name.upper()):
+        ahead = dt.timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
+        return dt.timezone(ahead if offset[1] == "+" else -ahead)
+    if name.upper() in ("", *time.tzname):
+        return None
+    if "/" in name:  # an abbreviation such as CST or IST can mean several zones
+        with suppress(LookupError):
+            return ZoneInfo(name)
+    raise _Unclear("has an unknown or ambiguous time zone: give UTC, an offset such as -05:00, or America/New_York")
+
+
+def _parse_date(text: str, today: dt.date) -> dt.date:
+    text = _WEEKDAY.sub("", text.lower().replace(",", "").removesuffix(" at"))
+    if text in ("today", "yesterday"):
+        return today - dt.timedelta(days=text == "yesterday")
+    found = set()
+    for form in (*_DATES, "%m/%d/%Y", "%d/%m/%Y"):
+        with suppress(ValueError):
+            found.add(dt.datetime.strptime(text, form).date())
+        with suppress(ValueError):  # logs often leave out the year
+            day = dt.datetime.strptime(f"{text} {today.year}", form).date()
+            found.add(day.replace(year=day.year - 1) if (day - today).days > 182 else day)
+    if len(found) > 1:
+        raise _Unclear(f"is ambiguous: write the date as {min(found)} or {max(found)}")
+    if not found:
+        raise ValueError(text)
+    return found.pop()
+
+
+def _with_offset(given: dt.datetime, abbreviation: str = "") -> dt.datetime:
+    """Return a time with its offset from UTC. A time without a zone is local, and `abbreviation` may say whether it is
+    daylight saving time. Refuses a time that the clocks have shown twice, or never."""
+    found = {}
+    for fold in (0, 1):
+        seconds = given.replace(fold=fold).timestamp()
+        shown = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone(given.tzinfo)
+        if shown.timetuple()[:6] == given.timetuple()[:6] and abbreviation in ("", shown.tzname()):
+            found[seconds] = shown
+    if not found:
+        raise _Unclear("doesn't exist in that time zone, because of daylight saving time: add an offset such as +01:00")
+    if len(found) > 1:
+        both = " or ".join(f"'{each}'" for each in found.values())
+        raise _Unclear(f"is ambiguous, because the clocks were set back: give {both}")
+    return found.popitem()[1]

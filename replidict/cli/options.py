@@ -1,0 +1,392 @@
+"""The options that several commands share: `--node`, `--timeout`, and credentials."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import re
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+
+import click
+from click.core import ParameterSource
+from typing_extensions import override
+
+from replidict.cli.output import Failure, require_stdout
+from replidict.client.rpc import Client, first_current
+from replidict.errors import OutcomeUnknown, ReplidictError, printable
+from replidict.messages import client_messages as msg
+from replidict.messages.client_messages import TIMEOUT_MAX
+from replidict.options import OPTION_TYPES, parse_duration, parse_size, warn_of_missing_unit
+from replidict.runtime.paths import expand_home
+from replidict.security import TLS, Secret, is_loopback, member_of, read_secret, security_for, split_address, token_text
+from replidict.token_keys import PREFIX, parse_token
+
+if TYPE_CHECKING:
+    from replidict.cli.local_node import LocalNode
+
+
+class _Path(click.Path):
+    """The path of a file or directory. Rejects an empty path, which would mean the current directory. Expands `~`,
+    which a shell leaves alone in `--data=~/app`, and which no shell sees in a service's configuration."""
+
+    @override
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not value:
+            self.fail("the path is empty: it may be a shell variable that is not set", param, ctx)
+        try:
+            expanded = expand_home(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        # A `Path` would turn `./-` into `-`, which means standard input.
+        return super().convert(os.fspath(expanded) if "~" in str(value) else value, param, ctx)
+
+    @override
+    def split_envvar_value(self, rv: str) -> Sequence[str]:
+        """An environment variable may list several paths, as `PATH` does, unless it names an existing file."""
+        return [rv] if os.path.exists(rv) else super().split_envvar_value(rv)
+
+
+INPUT_FILE = _Path(exists=True, dir_okay=False, allow_dash=True)
+"""The type of an argument that is an existing file, or `-` for standard input."""
+
+PATH = _Path(path_type=Path)
+"""The type of every other option and argument that is a path."""
+
+
+def bytes_of(text: str) -> int:
+    """Like `parse_size`, for an option or an argument."""
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def hint_without_leader(client: Client, what: str) -> None:
+    """Print a hint on standard error if the node has no leader, because its copy may then be out of date."""
+    with suppress(ReplidictError):
+        if client.request(msg.GetStatusRequest).status.leader is None:
+            click.echo(f"Hint: this node has no leader now, so {what}", err=True)
+
+
+# -- security options -------------------------------------------------------------------------------------------------
+#
+# The options for a secret, certificates or an access token.
+#
+# Secrets and tokens come from a file or the environment, never from the command line, which all users of the machine
+# can see.
+
+
+class Protection(TypedDict):
+    """The credentials that a command was given. The fields correspond to the arguments of `ReplicatedDict` with the
+    same names."""
+
+    tls: TLS | None
+    secret: Secret | None
+    insecure: bool
+    token: NotRequired[str]
+
+
+def protected(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options for credentials to a command. The command receives them as the argument `protection`.
+
+    If the command also has the option `--token-file`, and a token is used, the other credentials are not even read.
+    """
+
+    @click.option(
+        "--secret-file", "secret_files", type=PATH, multiple=True, envvar="REPLIDICT_SECRET_FILE",
+        help="File with the cluster's secret; repeatable.",
+    )  # fmt: skip
+    @click.option("--cert", type=PATH, envvar="REPLIDICT_CERT", help="TLS certificate to present.")
+    @click.option("--cert-key", type=PATH, envvar="REPLIDICT_CERT_KEY", help="Private key of that certificate.")
+    @click.option("--ca", type=PATH, envvar="REPLIDICT_CA", help="CA certificate that all nodes trust.")
+    @click.option(
+        "--cert-name", "names", multiple=True, envvar="REPLIDICT_CERT_NAME", metavar="NAME",
+        help="Accept this name instead of a host; repeatable.",
+    )  # fmt: skip
+    @click.option("--insecure", is_flag=True, help="Allow network traffic without credentials.")
+    @functools.wraps(command)
+    def wrapped(
+        secret_files: tuple[Path, ...],
+        cert: Path | None,
+        cert_key: Path | None,
+        ca: Path | None,
+        names: tuple[str, ...],
+        insecure: bool,
+        **rest: Any,
+    ) -> None:
+        url = _url_settings(rest.get("node", ""))
+        insecure = insecure or url.get("insecure", False)
+        if (of_url := _protection_in(url)) is not None:
+            del rest["token_file"]
+            command(protection=of_url, **rest)
+            return
+        if "token_file" in rest and (token := _token_in_use(rest.pop("token_file"))) is not None:
+            command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
+            return
+        tls = _tls(cert, cert_key, ca, names)
+        secret = _secret(secret_files)
+        command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
+
+    return wrapped
+
+
+def _protection_in(url: dict[str, Any]) -> Protection | None:
+    """Return the credentials in the settings of a URL. They beat those in the environment, but not an option."""
+    source = click.get_current_context().get_parameter_source
+    if ParameterSource.COMMANDLINE in map(source, ("secret_files", "cert", "token_file")):
+        return None
+    if token := url.get("token"):
+        return Protection(tls=None, secret=None, insecure=False, token=token() if callable(token) else token)
+    if secret := url.get("secret"):
+        return Protection(tls=None, secret=secret if isinstance(secret, str) else secret.read(), insecure=False)
+    return None
+
+
+def _secret(files: tuple[Path, ...]) -> Secret | None:
+    """Return the secrets from `files` or, if there are none, the one in the environment variable REPLIDICT_SECRET."""
+    if files:
+        return [_read_secret(file) for file in files]
+    value = os.environ.get("REPLIDICT_SECRET")
+    return None if value is None else os.fsencode(value)
+
+
+def _read_secret(file: Path) -> bytes:
+    try:
+        given = read_secret(file)
+    except OSError as error:
+        raise Failure(f"--secret-file: can't read the secret: {error}", 7) from error
+    if not given:
+        raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", 7)
+    return given
+
+
+def _token_in_use(file: Path | None) -> str | None:
+    """Return the token to use, if any. An option beats the environment. If the environment has both a token and other
+    credentials, the token is used, because it allows less."""
+    source = click.get_current_context().get_parameter_source
+    if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
+        return _token(file)
+    if source("token_file") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("give only one of --token-file, --secret-file and --cert")
+    return None
+
+
+def _token(file: Path | None) -> str | None:
+    """Return the token from `file` or, if that is None, from the environment variable REPLIDICT_TOKEN."""
+    if file is None:
+        if not (text := os.environ.get("REPLIDICT_TOKEN")):
+            return None
+        text = token_text(text)
+    else:
+        try:
+            text = token_text(file.read_bytes())
+        except OSError as error:
+            if PREFIX in str(file):  # don't repeat it
+                raise Failure("--token-file takes the name of a file, not the token itself", 7) from None
+            raise Failure(f"--token-file: can't read the token: {error}", 7) from error
+    try:
+        parse_token(text)
+    except ValueError:
+        where = file or "REPLIDICT_TOKEN"
+        raise Failure(f"{where} must contain one access token, as `replidict token create` prints it", 7) from None
+    return text
+
+
+def _tls(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str, ...]) -> TLS | None:
+    if cert is None and key is None and ca is None and not names:
+        return None
+    if cert is None or key is None or ca is None:
+        raise click.UsageError("--cert, --cert-key and --ca must be given together")
+    return TLS(cert=str(cert), key=str(key), ca=str(ca), names=names)
+
+
+# -- node options -----------------------------------------------------------------------------------------------------
+#
+# The options for commands that connect to a node: its address, the timeout, and the credentials.
+
+
+DEFAULT_NODE = "localhost:9001"
+
+
+class Seconds(click.FloatRange):
+    """An option type for a duration within a range, in seconds or with units. Unlike its base class, it refuses NaN."""
+
+    @override
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, str) and param is not None:
+            warn_of_missing_unit(param.name or "", value)
+        try:
+            seconds: float = super().convert(parse_duration(str(value)), param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if math.isnan(seconds):
+            self.fail(f"{value} is not a number of seconds", param, ctx)
+        return seconds
+
+
+def _print_json(_ctx: click.Context, _parameter: click.Parameter, asked: bool) -> bool:
+    if asked:
+        require_stdout()
+    return asked
+
+
+as_json_option = click.option(
+    "--json", "as_json", is_flag=True, callback=_print_json, help="Print the result as one line of JSON."
+)
+
+
+def node_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
+    node = click.option(
+        "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="NODE",
+        help="Addresses, URL or path.",
+    )  # fmt: skip
+    timeout = click.option(
+        "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="TIME",
+        help="Time limit for each reply.",
+    )  # fmt: skip
+    token = click.option("--token-file", type=PATH, envvar="REPLIDICT_TOKEN_FILE", help="File with an access token.")
+    return node(timeout(protected(token(command))))
+
+
+def _url_settings(text: str) -> dict[str, Any]:
+    """Return the settings in an adapter's URL, or none for any other text."""
+    if not re.match(r"\s*(async\+)?replidict:(?!\d+\s*(,|$))", text, re.IGNORECASE):  # `replidict:9001` is an address
+        return {}
+    from replidict.contrib.settings import settings_of, with_files
+
+    settings = settings_of(text, {})
+    _check_names(text, settings)
+    return settings | with_files(settings)
+
+
+def _check_names(url: str, settings: dict[str, Any]) -> None:
+    """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
+    run with all rights."""
+    from replidict.contrib.url_slips import CREDENTIALS, NAMES, has_token, meant_by, unknown_setting
+
+    for name in sorted(settings.keys() - NAMES):
+        if "token" in name.lower() or meant_by(name) in CREDENTIALS:
+            raise click.UsageError(unknown_setting(name, url))
+        warnings.warn(f"{unknown_setting(name, url)}. It is ignored", UserWarning, stacklevel=1)
+    if has_token(url) and not settings.keys() & {"token", "token_file"}:
+        raise click.UsageError("the token in the URL would be ignored: put ? or & before it, and write any # as %23")
+
+
+def directory_in(text: str) -> str:
+    """Return the directory in an adapter's URL. Any other text is returned unchanged."""
+    path: str | None = _url_settings(text).get("path", text)
+    if path is None:
+        raise click.BadParameter("this command reads files, so it needs a URL with a directory, not one with connect=")
+    return path
+
+
+def nodes_of(option: str) -> list[str] | LocalNode:
+    """Return the addresses that the value of `--node` names, or its node on this machine."""
+    url = _url_settings(option)
+    if url.get("path") and url.get("connect"):
+        raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
+    if url.get("path") or (not url and _is_directory(option)):
+        from replidict.cli.local_node import LocalNode
+
+        return LocalNode(url.get("path", option), {name: url[name] for name in OPTION_TYPES if name in url})
+    listed = url.get("connect", option)
+    if "://" in listed:  # it may contain a password, so it is not repeated
+        raise click.UsageError(
+            "--node: a URL must begin with replidict://. Or give the host and port of the node itself, not of HTTP"
+        )
+    return [member_of(each.strip()) for each in listed.split(",") if each.strip()] or [member_of(listed)]
+
+
+def _is_directory(text: str) -> bool:
+    """Whether a text is meant as a directory, and not as addresses or as another product's URL."""
+    if "/" in text or os.sep in text:
+        return "://" not in text
+    return ":" not in text and os.path.isdir(text)
+
+
+def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protection) -> list[str] | LocalNode:
+    """Replace a node on this machine by its address if the command can't reach it through its directory."""
+    address = None if isinstance(nodes, list) else nodes.address_to_use(timeout, protection)
+    return nodes if address is None else [address]
+
+
+def connector(node: str, timeout: float, protection: Protection) -> Callable[..., Client]:
+    """Return the function `connect` of `reaching` for these connection options."""
+    nodes = reachable(nodes_of(node), timeout, protection)
+    if isinstance(nodes, list):
+        return _network_connector(nodes, timeout, protection)
+
+    def connect(to: str | None = None) -> Client:
+        if to is None:
+            return nodes.connect(timeout)
+        if to == str(nodes.path):
+            return nodes.reconnect(timeout)
+        return _network_connector([to], timeout, protection)()
+
+    return connect
+
+
+def _network_connector(nodes: list[str], timeout: float, protection: Protection) -> Callable[..., Client]:
+    exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
+    security = security_for((exposed or nodes)[0], **protection)
+
+    @functools.cache
+    def warn_once(text: str) -> None:
+        click.echo(f"Warning: {printable(text)}", err=True)
+
+    def connect(to: str | None = None) -> Client:
+        nonlocal security
+        if to is not None and security.tls is not None:
+            # Reload the certificates: they may have been replaced during a long `watch`. Don't use
+            # `read_certificates`, which requires a node name that a client certificate may lack.
+            security = replace(security)
+        client = first_current(nodes if to is None else [to], security, timeout)
+        client.warn = warn_once
+        return client
+
+    return connect
+
+
+def reaching(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the connection options to a command. The command receives a function as its argument `connect`:
+    `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
+
+    @node_options
+    @functools.wraps(command)
+    def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
+        command(connect=connector(node, timeout, protection), **rest)
+
+    return wrapped
+
+
+def asking(command: Callable[..., None]) -> Callable[..., None]:
+    """Like `reaching`, but the command gets the argument `client`, which is already connected to the node."""
+
+    @reaching
+    @functools.wraps(command)
+    def wrapped(connect: Callable[[], Client], **rest: Any) -> None:
+        with connect() as client, unknown_if_interrupted(client):
+            command(client=client, **rest)
+
+    return wrapped
+
+
+@contextmanager
+def unknown_if_interrupted(client: Client) -> Iterator[None]:
+    """A context manager that raises `OutcomeUnknown` if Ctrl-C interrupts its block after a write was sent."""
+    try:
+        yield
+    except KeyboardInterrupt as error:
+        if client.wrote:
+            raise OutcomeUnknown(
+                f"interrupted after the request was sent to {client.address}: it may still take effect. Check before "
+                "trying again"
+            ) from error
+        raise

@@ -1,0 +1,262 @@
+"""Runs the command of `replidict lock` so that its processes can't outlive its lock. Not available on Windows.
+
+A script without a shebang is run by `sh`. Signals that the caller has blocked or ignored stay that way, except SIGPIPE
+and SIGXFSZ. A process of another user can't be killed, so the lock is kept until it has ended, for as long as it can be
+renewed. If this process and the watchdog are killed at the same moment, Linux kills only the command's process group,
+and other systems kill nothing.
+
+Rules:
+
+1. The command leads a new process group, so that one signal reaches most of its processes, as from a terminal.
+2. Its parent is a watchdog (`watchdog.py`), which kills all its descendants when this process dies, or when a deadline
+   passes. If the watchdog dies instead, this process adopts them and kills them.
+3. Only the foreground group may read from a terminal. The command becomes that group at once if both standard input and
+   standard output are the terminal. Otherwise it has to try to use the terminal first, because another program of a
+   pipeline, such as a pager, may need it.
+4. If Ctrl-Z or the terminal stops the command, this process stops too, so that the shell notices.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import click
+
+from replidict.cli import watchdog
+
+if sys.platform != "win32":
+    from replidict.cli.watchdog import Process, adopt_orphans, descendants, give_terminal, kill, kill_descendants
+
+assert sys.platform != "win32"
+
+FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
+"""These signals stop a process that uses the terminal from the background."""
+
+PATIENCE_SECONDS = 3.0
+"""How long killed processes may take to end before the user is told what `replidict` is waiting for."""
+
+
+class WatchdogEnded(Exception):
+    """The watchdog has ended before the command did. The message says what became of the command, and why."""
+
+
+class ProcessGroup:
+    """A command with all processes that it starts. Creating this object starts only the watchdog. Use it in the main
+    thread, and call `close` at the end."""
+
+    def __init__(self) -> None:
+        self._leader = 0
+        self._status: int | None = None
+        self._deadline = 0.0
+        self._stopped_by: int | None = None
+        self._is_gone = False
+        self._spares_daemons = False
+        self._has_sent_sigint = False
+        self._ended_with_terminal = False
+        self._terminated: set[int] = set()
+        with ExitStack() as stack:
+            self._terminal: int | None = None
+            with suppress(OSError):  # there is no terminal
+                self._terminal = os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK)
+                stack.callback(os.close, self._terminal)
+            self._has_descendants = adopt_orphans()
+            stack.callback(adopt_orphans, False)
+            # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
+            self._strangers = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
+            their_orders, orders = os.pipe()
+            self._reports, their_reports = os.pipe()
+            stack.callback(os.close, self._reports)
+            self._orders = stack.enter_context(open(orders, "wb", buffering=0))
+            self._watchdog = _start_watchdog(their_orders, their_reports)
+            # If SIGCHLD is ignored, exit statuses are discarded. The watchdog has inherited that for the command.
+            stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
+            stack.callback(self._end)
+            try:
+                watchdog.receive(self._reports)
+            except EOFError:
+                raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
+            self._opened = stack.pop_all()
+
+    def start(self, command: Sequence[str], variables: Mapping[str, str], deadline: float) -> None:
+        """Start the command as the caller of `replidict` would have, with additional environment variables. `deadline`
+        is for `kill_at`. Raises the same errors as `poll`."""
+        takes_terminal = os.isatty(0) and os.isatty(1) and self._is_foreground(os.getpgrp())
+        words = [os.fsencode(word).hex() for word in (shutil.which(command[0]) or command[0], *command)]
+        environment = _given_environment() | {name.encode(): value.encode() for name, value in variables.items()}
+        self._order((words, {name.hex(): value.hex() for name, value in environment.items()}, takes_terminal, deadline))
+        while not self._leader:
+            self._read_report()
+
+    def kill_at(self, deadline: float) -> None:
+        """Have the watchdog kill everything at this time of `clock`, instead of at the previous deadline."""
+        if deadline != self._deadline:
+            self._deadline = deadline
+            self._order(deadline)
+
+    def send(self, number: int) -> bool:
+        """Send a signal to the command's process group. Returns False if it is empty."""
+        self._has_sent_sigint |= number == signal.SIGINT
+        if self._leader and not self._is_gone:
+            if kill(-self._leader, number):
+                return True
+            self._is_gone = self._status is not None  # from now on, the id may be reused
+        return False
+
+    def send_to_all(self, number: int, *, daemons: bool = True) -> bool:
+        """Send a signal to the command's descendants, in any process group. Without `daemons`, those in other sessions
+        are left out. Returns False if nobody got it."""
+        if not self._has_descendants:
+            return self.send(number)
+        found = [each for each in self._living() if daemons or each.session == os.getsid(0)]
+        reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
+        return sum(kill(each.pid, number) for each in found if each.group != self._leader) > 0 or reached
+
+    def terminate(self) -> bool:
+        """Send SIGTERM to the command and its descendants. Returns False if nobody got it."""
+        self._terminated = {each.pid for each in self._living()} if self._has_descendants else {self._leader}
+        return self.send_to_all(signal.SIGTERM)
+
+    def is_terminating(self) -> bool:
+        """Whether any process that `terminate` has signalled is still running."""
+        if not self._terminated:
+            return False
+        return any(each.pid in self._terminated for each in self._living()) if self._has_descendants else self.send(0)
+
+    def _living(self) -> list[Process]:
+        root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
+        return [each for each in descendants(root, self._strangers) if each.is_alive]
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether the command was killed by a SIGINT that was passed on, or that may have come from the terminal. This
+        is known only after `close`."""
+        return self._status == -signal.SIGINT and (self._has_sent_sigint or self._ended_with_terminal)
+
+    @property
+    def was_interrupted_by_terminal(self) -> bool:
+        """Whether that signal seems to have come from the terminal."""
+        return self.was_interrupted and not self._has_sent_sigint
+
+    def poll(self) -> int | None:
+        """Return the command's exit status, or None if it has not ended. As in `subprocess`, a negative status is a
+        signal. Raises `OSError` if the command can't be executed, and `WatchdogEnded`."""
+        self._watchdog.send_signal(signal.SIGCONT)  # somebody may have stopped it
+        reports = select.poll()
+        reports.register(self._reports, select.POLLIN)
+        while self._status is None and reports.poll(0):
+            self._read_report()
+        return self._status
+
+    def follow_stop(self, may_continue: Callable[[], bool]) -> None:
+        """If `poll` has found the command stopped, give it the terminal or stop this process too (rules 3 and 4). Then
+        let the command continue, provided that `may_continue` returns True."""
+        number = self._stopped_by
+        self._stopped_by = None
+        if number is None or number not in (signal.SIGTSTP, *FOR_TERMINAL):
+            return
+        had_terminal = self._take_terminal_back()
+        if number == signal.SIGTSTP or not self._is_foreground(os.getpgrp()):
+            self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
+            handler = signal.signal(number, signal.SIG_DFL)
+            # If the terminal sent the signal, it was meant for the shell's whole job.
+            os.kill(0 if had_terminal or number in FOR_TERMINAL else os.getpid(), number)
+            signal.signal(number, handler)
+        if (had_terminal or number in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
+            give_terminal(self._leader)
+        if may_continue():
+            self.send(signal.SIGCONT)
+
+    def spare_daemons(self) -> None:
+        """Let the processes in other sessions survive `close`."""
+        self._spares_daemons = True
+
+    def close(self) -> None:
+        """Kill whatever is left of the command, wait until it has ended, and end the watchdog. Idempotent."""
+        self._opened.close()
+
+    def _end(self) -> None:
+        if self._spares_daemons:
+            self.send_to_all(signal.SIGKILL, daemons=False)
+            self._watchdog.kill()
+        self._orders.close()
+        self._watchdog.send_signal(signal.SIGCONT)
+        try:
+            self._watchdog.wait(PATIENCE_SECONDS)
+        except subprocess.TimeoutExpired:
+            click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
+        if self._watchdog.wait() and not self._spares_daemons:  # it has not finished its work
+            self.send(signal.SIGKILL)
+            if self._has_descendants:
+                kill_descendants(self._strangers)
+        self._ended_with_terminal = self._take_terminal_back()
+
+    def _order(self, message: object) -> None:
+        self._watchdog.send_signal(signal.SIGCONT)
+        watchdog.send(self._orders.fileno(), message)
+
+    def _read_report(self) -> None:
+        try:
+            report = watchdog.receive(self._reports)
+        except EOFError:
+            status = self._watchdog.wait()
+            why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
+            raise WatchdogEnded(f"{'was killed' if self._leader else 'was not run'}, because {why}") from None
+        match report:
+            case "started", int(pid):
+                self._leader = pid
+            case "failed", int(number):
+                raise OSError(number, os.strerror(number))
+            case "changed", int(status) if os.WIFSTOPPED(status):
+                self._stopped_by = os.WSTOPSIG(status)
+            case "changed", int(status):
+                self._status = os.waitstatus_to_exitcode(status)
+
+    def _is_foreground(self, group: int) -> bool:
+        try:
+            return self._terminal is not None and os.tcgetpgrp(self._terminal) == group
+        except OSError:  # the terminal has hung up
+            return False
+
+    def _take_terminal_back(self) -> bool:
+        """If the command has the terminal, take it back and return True."""
+        if had_terminal := self._leader != 0 and self._is_foreground(self._leader):
+            give_terminal(os.getpgrp())
+        return had_terminal
+
+
+def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:
+    """Start the watchdog with all inheritable descriptors, and hand its ends of the pipes over to it.
+
+    Its command line names neither the package nor a virtual environment, so that `pkill -f replidict` misses it."""
+    program = "import os, sys; sys.path.append(os.environ['FOLDER']); import watchdog; watchdog.run()"
+    try:
+        for pipe in pipes:
+            os.set_inheritable(pipe, True)
+        return subprocess.Popen(
+            [os.path.realpath(sys.executable), "-IBS", "-c", program, *map(str, pipes)],
+            env=os.environ | {"FOLDER": os.path.dirname(os.path.abspath(watchdog.__file__))},
+            close_fds=False,
+            process_group=0,
+        )
+    finally:
+        for pipe in pipes:
+            os.close(pipe)
+
+
+def _given_environment() -> dict[bytes, bytes]:
+    """Return the environment without the `LC_CTYPE` that Python sets when it starts in the C locale (PEP 538)."""
+    environment = {name: value for name, value in os.environb.items() if name}
+    with suppress(OSError):  # only Linux keeps the original
+        given = Path("/proc/self/environ").read_bytes().split(b"\0")
+        environment.pop(b"LC_CTYPE", None)
+        if locale := next((each for each in given if each.startswith(b"LC_CTYPE=")), None):
+            environment[b"LC_CTYPE"] = locale.partition(b"=")[2]
+    return environment

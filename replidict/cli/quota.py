@@ -1,0 +1,129 @@
+"""The commands `quota set`, `quota list` and `quota remove`."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from replidict.api.internals import core_of
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.calls import quotas
+from replidict.cli.literals import shown, utf8
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.options import Protection, as_json_option, bytes_of, node_options, nodes_of
+from replidict.cli.output import Failure, print_json, print_table, size
+from replidict.errors import brief
+from replidict.status import Quota
+
+LACKS_UNIT_BELOW = 10_000
+"""A smaller size without a unit is taken for a mistake if it would evict nine tenths of the data."""
+
+
+@click.group("quota")
+def quota_commands() -> None:
+    """Limit the size of the keys with a prefix.
+
+    A key counts towards the quota with the longest matching prefix. A token can only list quotas.
+    """
+
+
+@quota_commands.command("set")
+@click.argument("prefix", type=utf8)
+@click.argument("words", metavar="SIZE", nargs=-1, required=True)
+@click.option("--evict", is_flag=True, help="Make room by deleting the keys written longest ago.")
+@as_json_option
+@node_options
+def set_quota(
+    prefix: str, words: tuple[str, ...], evict: bool, as_json: bool, node: str, timeout: float, protection: Protection
+) -> None:
+    """Limit the keys under PREFIX to a SIZE such as 50MiB.
+
+    MB and GB are powers of 1000, and MiB and GiB powers of 1024. Without --evict, a write that doesn't fit is refused.
+    With it, keys beyond the quota are deleted at once.
+    """
+    max_bytes = bytes_of(" ".join(words))
+    if not 0 < max_bytes < 2**63:
+        raise click.UsageError("SIZE is out of range: give one such as 50MiB, or use `replidict quota remove`")
+    if prefix.endswith("*"):
+        raise click.UsageError(f"PREFIX is not a pattern: give {brief(prefix.rstrip('*'))}")
+    if evict and not prefix:
+        raise click.UsageError("PREFIX is empty, so any key could be evicted: it may be a variable that is not set")
+    may_lack_unit = evict and max_bytes < LACKS_UNIT_BELOW and "".join(words).strip()[-1].isdigit()
+    if may_lack_unit and max_bytes <= quotas.NO_KEY_FITS:
+        raise click.UsageError("not even one key fits into SIZE, so all would be evicted: add a unit, as in 50MiB")
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        if may_lack_unit and sum(each.used_bytes for each in d.usage(prefix)) > 10 * max_bytes:
+            raise click.UsageError(
+                f"SIZE has no unit, and would evict nearly all keys under {brief(prefix)}: write {max_bytes}MiB, or "
+                f"{max_bytes}B if you do mean bytes"
+            )
+        used_to_evict = any(each.prefix == prefix and each.evict for each in d.quotas())
+        d.set_quota(prefix, max_bytes, evict=evict)
+        found = d.quotas()
+    _print_quotas([each for each in found if each.prefix == prefix], as_json, done=True)
+    if inner := [each for each in found if each.prefix != prefix and each.prefix.startswith(prefix)]:
+        largest = max(inner, key=lambda each: each.used_bytes)
+        click.echo(
+            f"Hint: this doesn't limit keys that have a quota of their own, such as the {size(largest.used_bytes)} "
+            f"under {brief(largest.prefix)}. `replidict quota list` shows those quotas",
+            err=True,
+        )
+    if used_to_evict and not evict:
+        click.echo("Hint: this quota now refuses writes. To keep evicting, set it again with --evict", err=True)
+
+
+@quota_commands.command("list")
+@as_json_option
+@node_options
+def list_quotas(as_json: bool, node: str, timeout: float, protection: Protection) -> None:
+    """List the quotas, and how much of each is used."""
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        _print_quotas(d.quotas(), as_json)
+
+
+@quota_commands.command()
+@click.argument("prefix", type=utf8)
+@as_json_option
+@node_options
+def remove(prefix: str, as_json: bool, node: str, timeout: float, protection: Protection) -> None:
+    """Remove the quota of PREFIX.
+
+    Its keys then count towards the quota of a shorter prefix, if there is one, which may evict them. Exits with
+    status 1 if PREFIX has no quota.
+    """
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        done = any(each.prefix == prefix for each in d.quotas())
+        with reporting_evictions(d, "removal", prefix.startswith, timeout):
+            d.set_quota(prefix, None)  # in any case, so that a token is refused even if it can't see the quota
+    if as_json:
+        print_json({"done": done})
+    if not done:
+        raise Failure(f"{brief(prefix)} has no quota: `replidict quota list` shows the prefixes")
+
+
+@contextmanager
+def reporting_evictions(
+    d: ReplicatedDict[Any, Any], action: str, is_affected: Callable[[str], bool], timeout: float
+) -> Iterator[None]:
+    """Warn of what quotas evict during a `with` block. `is_affected` chooses them by their prefixes."""
+    before = core_of(d).run(quotas.listed, timeout, "", False)  # without a majority, let the write report that
+    try:
+        yield
+    finally:
+        core_of(d).run(quotas.warn_of_evictions, before, action, timeout, is_affected)
+
+
+def _print_quotas(found: Sequence[Quota], as_json: bool, **more: bool) -> None:
+    if as_json:
+        print_json({**more, "quotas": [dataclasses.asdict(each) for each in found]})
+    else:
+        print_table(["prefix", "used", "quota", "when full", "evicted"], [*map(_row_of, found)])
+
+
+def _row_of(quota: Quota) -> tuple[object, ...]:
+    prefix = shown(quota.prefix, not quota.prefix or " " in quota.prefix)
+    return prefix, size(quota.used_bytes), size(quota.max_bytes), "evict" if quota.evict else "refuse", quota.evicted

@@ -1,0 +1,129 @@
+"""The commands `token create`, `token update`, `token list` and `token revoke`."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+from typing import Any
+
+import click
+
+from replidict.cli.literals import hint_at_prefix, shown, utf8
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.options import Protection, Seconds, as_json_option, asking, node_options, nodes_of
+from replidict.cli.output import Failure, age, print_json, print_result, print_table
+from replidict.client.rpc import Client
+from replidict.errors import OutcomeUnknown
+from replidict.messages import client_messages as msg
+from replidict.status import TokenInfo
+from replidict.token_keys import PREFIX, new_token, parse_token
+
+
+@click.group("token")
+def token_commands() -> None:
+    """Create, update, list or revoke access tokens.
+
+    These commands need the cluster's secret or a certificate.
+    """
+
+
+@token_commands.command()
+@click.argument("name", type=utf8)
+@click.option("--read", type=utf8, multiple=True, metavar="PREFIX", help="Allow reading here; repeatable.")
+@click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Allow reading and writing; repeatable.")
+@click.option("--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Let the token expire after this time.")
+@as_json_option
+@asking
+def create(
+    client: Client, name: str, read: tuple[str, ...], write: tuple[str, ...], ttl: float | None, as_json: bool
+) -> None:
+    """Create a token, and print it. It is shown only once.
+
+    A prefix covers keys, queues, streams and locks. '' covers everything.
+    """
+    for prefix in (*read, *write):
+        hint_at_prefix(prefix, prefix.rstrip("*") or "''")
+    text = new_token()
+    token = parse_token(text)
+    try:
+        client.request(msg.CreateTokenRequest, name, token.id, token.verifier, list(read), list(write), ttl)
+    except OutcomeUnknown as error:
+        raise OutcomeUnknown(f"{error}. Run `replidict token revoke` for {name!r}, and create it again") from error
+    print_result(as_json, {"name": name, "token": text}, text)
+
+
+@token_commands.command()
+@click.argument("name", type=utf8)
+@click.option("--read", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may read; repeatable.")
+@click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Replace what it may write; repeatable.")
+@click.option("--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Let it expire this long from now.")
+@click.option(
+    "--unset", type=click.Choice(["read", "write", "ttl"]), multiple=True, help="Remove these prefixes, or the expiry."
+)
+@as_json_option
+@node_options
+def update(
+    name: str, unset: tuple[str, ...], as_json: bool, node: str, timeout: float, protection: Protection, **given: Any
+) -> None:
+    """Change the token with this NAME, and keep its text.
+
+    Only what is given changes. To add a prefix, also repeat those that stay: if the token loses a right, its running
+    programs stop, and have to connect again.
+    """
+    changes = {field: value for field, value in given.items() if value or field in unset}
+    if not changes:
+        raise click.UsageError("nothing to change: give --read, --write, --ttl or --unset")
+    for field in filter(given.get, unset):
+        raise click.UsageError(f"--{field} and --unset {field} contradict each other: leave one out")
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        try:
+            d.update_token(name, **changes)
+        except KeyError:
+            raise Failure(f"there is no token {name!r}: `replidict token list` shows the names") from None
+        found = [each for each in d.tokens() if each.name == name]
+    if as_json:
+        print_json({"done": True, "tokens": [dataclasses.asdict(each) for each in found]})
+    else:
+        _print_tokens(found)
+
+
+@token_commands.command("list")
+@as_json_option
+@asking
+def list_tokens(client: Client, as_json: bool) -> None:
+    """List the names and prefixes of the tokens."""
+    found = client.request(msg.ListTokensRequest).tokens
+    if as_json:
+        print_json({"tokens": [dataclasses.asdict(each) for each in found]})
+    else:
+        _print_tokens(found)
+
+
+def _print_tokens(found: Iterable[TokenInfo]) -> None:
+    rows = [
+        (shown(each.name), _listed(each.read), _listed(each.write), None if each.ttl is None else age(each.ttl))
+        for each in found
+    ]
+    print_table(["name", "read", "write", "expires in"], rows)
+
+
+def _listed(prefixes: tuple[str, ...]) -> str | None:
+    return " ".join(shown(prefix, not prefix or " " in prefix) for prefix in prefixes) or None
+
+
+@token_commands.command()
+@click.argument("name", type=utf8)
+@as_json_option
+@asking
+def revoke(client: Client, name: str, as_json: bool) -> None:
+    """Revoke the token with this NAME.
+
+    Its programs stop within two seconds. Exits with status 1 if there is no such token.
+    """
+    if name.strip().startswith(PREFIX):  # the error below would repeat it
+        raise click.UsageError("give the token's name, not the token: `replidict token list` shows the names")
+    done = client.request(msg.RevokeTokenRequest, name).held
+    if as_json:
+        print_json({"done": done})
+    if not done:
+        raise Failure(f"there is no token {name!r}")

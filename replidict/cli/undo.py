@@ -1,0 +1,324 @@
+"""The commands that read an archive: `history`, `revert` and `restore`."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import shlex
+import tempfile
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import groupby, islice
+from pathlib import Path
+from typing import IO, Any
+
+import click
+from click.core import ParameterSource
+
+from replidict.api.archive import Archive, is_foreign, reverting
+from replidict.api.internals import core_of
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.calls.revert import Deviation
+from replidict.cli.disk import archive_location, check_is_file, check_is_local, describe_address
+from replidict.cli.literals import for_scripts, hint_at_prefix, literal_key_option, read, shown, utf8
+from replidict.cli.local_node import open_directory
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.moments import parse_moment
+from replidict.cli.options import PATH, Protection, as_json_option, directory_in, node_options, nodes_of
+from replidict.cli.output import (
+    Failure,
+    print_fields,
+    print_result,
+    print_table,
+    progress,
+    shortened,
+)
+from replidict.errors import OutcomeUnknown, ReplidictError, StorageError, counted
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode_key, to_json, value_of
+from replidict.fsm.values.custom_codec import labelled
+from replidict.fsm.values.equality import canonical_key_of
+from replidict.options import NO_NETWORK
+from replidict.runtime.paths import expand_home, warn_of_remote_directory
+from replidict.runtime.progress import Progress
+from replidict.security import member_of
+from replidict.storage import directory
+from replidict.storage.archive import restoring
+from replidict.storage.archive.changes import KeyHistory, StoredVersion
+from replidict.storage.archive.files import local_time
+from replidict.storage.archive.node_files import noted_archive
+from replidict.storage.archive.replay import When, reading
+from replidict.storage.archive.sources import Contents
+from replidict.storage.archive.urls import for_shell
+
+LISTED = 20
+"""How many keys of each kind a dry run lists, and how many keys of one revision `history` does."""
+
+TABLE_ROWS = 10_000
+"""A longer history is printed as several tables, so that it doesn't have to fit into memory."""
+
+
+_AT = "A revision, or a time: '14:05', '1h30m ago'."
+
+
+@click.command()
+@click.argument("archive", type=archive_location)
+@click.argument("key", type=utf8, required=False)
+@click.option("--prefix", type=utf8, metavar="P", help="All keys with this prefix, instead of KEY.")
+@literal_key_option
+@as_json_option
+def history(archive: str, key: str | None, prefix: str | None, literal_key: bool, as_json: bool) -> None:
+    """List the changes to KEY, oldest first.
+
+    ARCHIVE is a node's directory, or what the nodes were given as --archive, which also reaches back across a restore.
+    With --prefix, the keys are listed instead of the values. Exits with status 1 if there is no change to list.
+    To see the values of a custom codec, use `Archive` in Python.
+    """
+    if (key is None) == (prefix is None):
+        raise click.UsageError("give either a KEY or --prefix. For all keys, give --prefix ''")
+    hint_at_prefix(key or prefix, f"--prefix {shlex.quote((key or prefix or '').rstrip('*'))}")
+    wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
+    if key is not None:
+        try:
+            wanted = {canonical_key_of(read(key, literal_key))}.__contains__
+        except TypeError as error:
+            raise click.UsageError(f"{key!r} can't be a key: {error}") from None
+    with tempfile.TemporaryFile("w+", encoding="utf-8") as lines:
+        listing = _Listing(lines, wanted, key is None, as_json)
+        with progress("Reading") as show:
+            gaps = reading(archive, partial(listing.read, progress=show))
+        for gap in gaps:
+            click.echo(f"Warning: the history may be incomplete. {gap}", err=True)
+        if listing.last is None:
+            what = f"any key under {prefix!r}" if key is None else f"the key {key!r}"
+            advice = "" if key is None or literal_key else ". For all keys that begin with that, use --prefix"
+            raise Failure(f"the archive has no version of {what}{advice}")
+        listing.print()
+    if (before := listing.last.before) is not None and not as_json:
+        state = "the state just before the last change"
+        if before != listing.last.revision - 1:
+            state = "the last state before a restore or a gap. The archive lacks the state just before the last change"
+        click.echo(f"Hint: --at {before} is {state}", err=True)
+
+
+def _has_prefix(prefix: str, key: Hashable) -> bool:
+    return not prefix or (type(key) is str and key.startswith(prefix))
+
+
+class _Listing:
+    """The output of `history`. It is gathered in a file, because it can be long, and a read may have to begin again."""
+
+    def __init__(self, lines: IO[str], wanted: Callable[[Hashable], bool], of_keys: bool, as_json: bool) -> None:
+        self._lines = lines
+        self._wanted = wanted
+        self._of_keys = of_keys
+        self._as_json = as_json
+        self.last: StoredVersion | None = None
+
+    def read(self, source: Contents, progress: Progress) -> list[str]:
+        """Gather the changes, and return where some may be missing."""
+        self._lines.seek(0)
+        self._lines.truncate()
+        self.last = None
+        found = KeyHistory(self._wanted, self._add, DEFAULT_CODEC)
+        self._decode = partial(value_of, labelled(DEFAULT_CODEC, found.is_fully_labelled).decode)
+        found.read(source, progress)
+        return found.gaps
+
+    def _add(self, version: StoredVersion) -> None:
+        self.last = version
+        key, revision, seconds, kind, data, _ = version
+        detail: object = decode_key(key)
+        if not self._of_keys:
+            detail = None if data is None else self._decode(detail, data)
+        if self._as_json:
+            at = None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat()
+            fields = {"revision": revision, "time": at, "kind": kind}
+            line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(detail)})
+        else:
+            text = shown(detail) if self._of_keys else shortened(shown(detail)) if kind == "set" else ""
+            line = json.dumps([revision, seconds and local_time(seconds), kind, text])
+        print(line, file=self._lines)
+
+    def print(self) -> None:
+        """Print what was gathered."""
+        self._lines.seek(0)
+        if self._as_json:
+            for line in self._lines:
+                click.echo(line, nl=False)
+            return
+        rows = self._rows()
+        while table := [*islice(rows, TABLE_ROWS)]:
+            print_table(("revision", "time", "kind", "key" if self._of_keys else "value"), table)
+
+    def _rows(self) -> Iterator[list[object]]:
+        for change, group in groupby(map(json.loads, self._lines), lambda row: row[:3]):
+            count = 0
+            for count, row in enumerate(group, 1):
+                if count <= LISTED:
+                    yield row
+            if count > LISTED:
+                yield [*change, f"... and {count - LISTED:,} more"]
+
+
+@click.command()
+@click.argument("archive", type=archive_location)
+@click.option("--at", "when", type=parse_moment, metavar="WHEN", required=True, help=_AT)
+@click.option("--prefix", type=utf8, metavar="P", help="Only keys with this prefix.  [default: all]")
+@click.option("--dry-run", is_flag=True, help="Show what would change, and write nothing.")
+@click.option("--other-cluster", is_flag=True, help="Allow ARCHIVE to be another cluster's.")
+@as_json_option
+@node_options
+def revert(
+    archive: str,
+    when: When,
+    prefix: str | None,
+    dry_run: bool,
+    other_cluster: bool,
+    as_json: bool,
+    node: str,
+    timeout: float,
+    protection: Protection,
+) -> None:
+    """Make keys what they were at an earlier time.
+
+    Keys that were added since are deleted. ARCHIVE is a node's directory, a backup, or what the nodes were given as
+    --archive. If it is a directory, the keys are written through its node, unless you pass --node.
+    """
+    if prefix == "":
+        raise click.UsageError(
+            "--prefix is empty: it may be a shell variable that is not set. For all keys, leave it out"
+        )
+    hint_at_prefix(prefix, (prefix or "").rstrip("*") or "no --prefix")
+    with _open(archive, node, timeout, protection) as d:
+        with progress("Reading") as show:
+            past = Archive(archive)._at(when, show)
+        core = core_of(d if prefix is None else d.sub(prefix))
+        plan = reverting(core, past)
+        counts = core.run(plan.compare, timeout)
+        status = d.status()
+        keys = "all keys" if prefix is None else f"the keys under {prefix!r}"
+        target_node = status.address or core.runner.path
+        target = f"{keys} of the cluster {status.cluster_id}, through {target_node}"
+        _print_choice(past._state.source.name, when, past._state.describe(), target)
+        only_adds = _source_of_node() is ParameterSource.COMMANDLINE and not (counts.changed or counts.deleted)
+        if not (other_cluster or only_adds) and is_foreign(core, past, plan.revision):
+            raise Failure(
+                f"{past._state.source.name} belongs to another cluster than the node {target_node}, so nothing was "
+                f"written. It would add {counted(counts.added, 'key')} there, change {counts.changed:,} and delete "
+                f"{counts.deleted:,}. Check --node and REPLIDICT_NODE. If you do mean that cluster, add --other-cluster"
+            )
+        if isinstance(when, dt.datetime) and past._state.is_at_end and plan.differences:
+            raise Failure(
+                f"the archive ends at revision {past.revision}, and lacks later writes, which may be older than that "
+                f"time. Read the directory of a healthy member, or give --at {past.revision} to go back that far"
+            )
+        if not dry_run:
+            if plan.differences:
+                click.echo(f"Hint: --at {plan.revision} undoes this, in the history of the target", err=True)
+            try:
+                with progress("Writing") as show:
+                    core.run(plan.write, timeout, show)
+            except ReplidictError as error:
+                for note in getattr(error, "__notes__", ()):
+                    click.echo(note, err=True)
+                raise
+            except KeyboardInterrupt as error:
+                raise OutcomeUnknown(
+                    "interrupted after some keys may have been reverted. It is safe to revert again"
+                ) from error
+        else:
+            core.run(plan.rehearse, timeout)
+            if not as_json:
+                _list(plan.differences)
+    words = f"{counts.added:,} added, {counts.changed:,} changed, {counts.deleted:,} deleted"
+    done = "Would revert" if dry_run else "Reverted"
+    result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}
+    print_result(as_json, result, f"{done} to revision {past.revision}: {words}")
+
+
+def _print_choice(source: str, when: When, state: str, target: str) -> None:
+    asked = [("Time:", local_time(when.timestamp()))] if isinstance(when, dt.datetime) else []
+    print_fields([("Source:", source), *asked, ("State:", state), ("Target:", target)], err=True)
+
+
+def _source_of_node() -> ParameterSource | None:
+    return click.get_current_context().get_parameter_source("node")
+
+
+def _open(archive: str, node: str, timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+    """Open the dict of `--node` or, if that was not typed, of the directory that is the archive. `REPLIDICT_NODE` may
+    have been exported for another cluster, so it counts only if the directory's node can't be used."""
+    path = expand_home(archive)
+    address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
+    if address is None:
+        return connect_without_copy(nodes_of(node), timeout, protection)
+    is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _names(node, path)
+    try:
+        d = (
+            _open_directory(path, timeout)
+            if address == NO_NETWORK
+            else connect_without_copy([address], timeout, protection)
+        )
+    except ReplidictError:
+        if address == NO_NETWORK or not is_other_exported:
+            raise
+        return connect_without_copy(nodes_of(node), timeout, protection)
+    if is_other_exported:
+        click.echo(
+            f"Hint: REPLIDICT_NODE is not used, because {path} has its own node. To use it, pass --node", err=True
+        )
+    return d
+
+
+def _names(node: str, path: Path) -> bool:
+    """Whether the value of `--node` is this directory, or its URL."""
+    with suppress(OSError, ValueError, click.BadParameter):
+        return path.samefile(expand_home(directory_in(node)))
+    return False
+
+
+def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
+    try:
+        return open_directory(path, {}, timeout)
+    except StorageError:
+        raise
+    except ReplidictError as error:
+        raise Failure(f"{error}. Or stop the program, and run this command again: the history stays") from error
+
+
+def _list(differences: list[Deviation]) -> None:
+    kinds: dict[str, list[Deviation]] = {"add": [], "change": [], "delete": []}
+    for each in differences:
+        kinds["add" if each.now is None else "delete" if each.then is None else "change"].append(each)
+    for kind, found in kinds.items():
+        for each in found[:LISTED]:
+            click.echo(f"{kind:<6}  {shown(decode_key(each.key))}")
+        if len(found) > LISTED:
+            click.echo(f"{kind:<6}  ... and {len(found) - LISTED:,} more")
+
+
+@click.command()
+@click.argument("archive", type=archive_location)
+@click.argument("data", type=PATH)
+@click.option("--at", "when", type=parse_moment, metavar="WHEN", help=_AT)
+@click.option("--address", metavar="HOST:PORT", help="Address of the new node.  [default: no network]")
+@as_json_option
+def restore(archive: str, data: Path, when: When, address: str | None, as_json: bool) -> None:
+    """Start a new cluster from a backup or an archive.
+
+    ARCHIVE is a backup, an automatic snapshot, a node's directory, or what the nodes were given as --archive. DATA is
+    the directory to create for the first node, which other nodes can then join.
+    """
+    check_is_file(archive)
+    check_is_local(data, "DATA")
+    warn_of_remote_directory(data)
+    own = NO_NETWORK if address is None else member_of(address)
+    with progress("Restoring") as show:
+        restored = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)
+    result = {"done": True, "path": str(data), "address": address}
+    target = f"{data.absolute()}, {describe_address(own)}"
+    _print_choice(restored.source, when, restored.description, target)
+    if when is None and (uploaded := noted_archive(expand_home(archive))):
+        click.echo(f"Hint: its cluster's archive may be newer: `replidict inspect {for_shell(uploaded)}`", err=True)
+    print_result(as_json, result, f"{data} is the first node of a new cluster.")

@@ -1,0 +1,136 @@
+"""The commands that show who uses what: `usage` and `clients`."""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import click
+from msgspec.structs import asdict
+
+from replidict.api.for_adapters import fullest_quotas
+from replidict.cli.literals import hint_at_prefix, shown, utf8
+from replidict.cli.lock import connect_without_copy
+from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, reaching
+from replidict.cli.output import Failure, print_json, print_table, shortened, size
+from replidict.client.rpc import Client, UnreachableError
+from replidict.errors import AccessDenied, ReplidictError, counted, printable
+from replidict.messages import client_messages as msg
+from replidict.status import ProgramInfo, Quota, busiest_first
+
+ROWS_MAX = 40
+"""How many prefixes the table has. With more, the largest would scroll off the screen."""
+
+
+@click.command()
+@click.argument("prefix", type=utf8, default="")
+@as_json_option
+@node_options
+def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Protection) -> None:
+    """Show which prefixes take the most room.
+
+    Like du, this groups the keys under PREFIX by their next "/". The keys without one share a row, which is named
+    PREFIX. Sizes are counted as for the dict's limit.
+    """
+    hint_at_prefix(prefix, shown(prefix.rstrip("*")) or "no prefix")
+    with connect_without_copy(nodes_of(node), timeout, protection) as d:
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as unreadable:
+            found = d.usage(prefix)
+        for warning in unreadable:
+            click.echo(f"Warning: {printable(str(warning.message))}", err=True)
+        quotas = fullest_quotas(d, timeout)
+        if d.status().leader is None:
+            click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
+    if as_json:
+        print_json({"usage": [*map(asdict, found)]})
+        return
+    total = sum(each.used_bytes for each in found)
+    partial = prefix if len(found) > 1 else None  # this row lacks the keys of the other rows
+    rows = [
+        (
+            _named(each.prefix) + (" (other keys)" if each.prefix == partial else ""),
+            each.keys,
+            size(each.used_bytes),
+            f"{each.used_bytes / total:.0%}",
+            _limit(quotas, each.prefix, is_whole=each.prefix != partial),
+        )
+        for each in found[:ROWS_MAX]
+    ]
+    print_table(["prefix", "keys", "size", "share", "quota"], rows)
+    if rest := found[ROWS_MAX:]:
+        keys = sum(each.keys for each in rest)
+        used = sum(each.used_bytes for each in rest)
+        click.echo(f"and {len(rest):,} more, with {counted(keys, 'key')} and {size(used)}: --json lists them all")
+
+
+def _named(prefix: str) -> str:
+    return shortened(shown(prefix, not prefix or " " in prefix), 80)
+
+
+def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
+    """Describe the quota of a row. One that also covers other keys is only named, because its size would mislead."""
+    covering = [each for each in quotas if prefix.startswith(each.prefix)]
+    if not covering:
+        inner = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]
+        if len(inner) > 1:
+            return f"on {len(inner):,} longer prefixes"
+        return f"on {_named(inner[0])}" if inner else "-"
+    quota = max(covering, key=lambda each: len(each.prefix))
+    if quota.prefix != prefix or not is_whole:
+        return f"under {_named(quota.prefix)}"
+    return size(quota.max_bytes) + (", evicts" if quota.evict else "")
+
+
+@click.command()
+@as_json_option
+@reaching
+def clients(connect: Callable[..., Client], as_json: bool) -> None:
+    """List the programs that use the cluster.
+
+    These are the connected and attached programs of all members, with the busiest writer first. Reads and writes count
+    from when a program came to its node. Each key of an update is one write. Locks, lease renewals and reads from a
+    program's own copy don't count.
+
+    If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
+    secret or a certificate.
+    """
+    with connect() as first:
+        status = first.request(msg.GetStatusRequest).status
+
+        def ask(address: str) -> list[ProgramInfo]:
+            if address == first.node_address:
+                return first.request(msg.ListProgramsRequest).programs
+            with connect(address) as client:
+                if client.cluster_id != first.cluster_id or client.node_address != address:
+                    raise UnreachableError(f"from here, {address} leads to another node")
+                return client.request(msg.ListProgramsRequest).programs
+
+        addresses = [first.node_address, *status.peers]
+        with ThreadPoolExecutor(len(addresses)) as pool:
+            answers = {address: pool.submit(ask, address) for address in addresses}
+    found: list[ProgramInfo] = []
+    missing = []
+    for address, answer in answers.items():
+        try:
+            found += answer.result()
+        except AccessDenied:
+            raise
+        except ReplidictError as error:
+            missing.append({"node": address, "error": str(error)})
+            click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
+    if len(missing) == len(addresses):
+        raise Failure("no member has listed its programs")
+    found = busiest_first(found)
+    if as_json:
+        print_json({"clients": [*map(dataclasses.asdict, found)], "missing": missing})
+        return
+    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in found]
+    print_table(["program", "node", "release", "access", "reads", "writes"], rows)
+
+
+def _access(program: ProgramInfo) -> str:
+    if program.token is not None:
+        return f"token {shown(program.token)}"
+    return "old secret" if program.old_secret else "full"

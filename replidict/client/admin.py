@@ -1,0 +1,112 @@
+"""Lets a process change the members, by sending requests to the process that runs the node.
+
+Rules:
+
+1. If there is no node, a request waits for one until its timeout expires. If the connection is lost, only the
+   requests that change nothing are retried.
+2. If the connection is lost before a membership change is answered, `OutcomeUnknown` is raised.
+3. No call blocks forever on a node that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
+   provided that the node keeps sending its status. A healthy node sends it once a second.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from replidict.client.remote_copy import RemoteCopy
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise_copy, waits_for_itself
+from replidict.local_copy.calls import rounded
+from replidict.messages import copy_messages as msg
+from replidict.messages.failures import unpack
+from replidict.messages.peer_messages import Change, TransferTo
+from replidict.runtime.threads import Latch, clock, in_node_thread
+from replidict.status import Member, ProgramInfo
+
+PAUSE = 0.02
+"""How long a request waits before it looks for a node again, in seconds."""
+
+GRACE = 2.0
+"""Extra time to wait for an answer after the request's timeout has expired, in seconds."""
+
+PROGRAMS_LEVEL = 6
+"""The feature level of the first release whose nodes know `GetPrograms`."""
+
+
+class RemoteAdmin:
+    """Lists and changes the members for a process that has a copy. Must not be called from a node's thread."""
+
+    def __init__(self, copy: RemoteCopy, timeout: float) -> None:
+        """`timeout` is the timeout for requests that have none of their own, in seconds."""
+        self.copy = copy
+        self._timeout = timeout
+
+    def hand_over(self, to: str | None, seconds: float) -> None:
+        """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the node
+        doesn't answer."""
+        self.change(TransferTo(to), seconds)
+
+    def change(self, change: Change, seconds: float) -> None:
+        """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the node doesn't
+        answer."""
+        if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
+            raise OutcomeUnknown(
+                "the process that runs the node has ended, or does not answer, so this change of the members may or "
+                "may not be made: see members()"
+            )
+
+    def members(self) -> tuple[Member, ...]:
+        """Return all members of the cluster."""
+        return tuple(self._read(msg.GetMembers).members)
+
+    def programs(self) -> list[ProgramInfo]:
+        """Return the programs that use the node."""
+
+        def make(number: int) -> msg.GetPrograms:
+            if self.copy.link.node_level < PROGRAMS_LEVEL:
+                raise self.copy.link.node_too_old()
+            return msg.GetPrograms(number)
+
+        return self._read(make).programs
+
+    def _read(self, make: Callable[[int], msg.Request]) -> msg.Reply:
+        deadline = clock() + self._timeout
+        while (reply := self._ask(make, max(deadline - clock(), 0.0))) is None:
+            if clock() >= deadline:
+                raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
+        return reply
+
+    def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
+        """Send the node a request, and return its answer. Returns None if the node has exited or does not answer in
+        time.
+
+        If `lasting` is set, wait as long as the node keeps sending its status (rule 3).
+        """
+        copy = self.copy
+        deadline = clock() + seconds
+        if copy.failure is not None:
+            raise_copy(copy.failure)
+        if in_node_thread():
+            raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
+        answers: list[msg.Reply | None] = []
+        answered = Latch()
+
+        def on_reply(answer: msg.Reply | None) -> None:
+            answers.append(answer)
+            answered.set()
+
+        while not copy.call_and_wait(lambda: copy.link.request(make, on_reply)):
+            if clock() >= deadline:
+                raise NotCommitted(
+                    f"no node could be reached within {rounded(seconds)} s, so nothing was asked and nothing is "
+                    f"changed: check {copy.link.needed}"
+                )
+            time.sleep(PAUSE)
+        while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
+            last_status = copy.link.last_status
+            if not lasting or last_status is None or clock() > last_status.at + GRACE + self._timeout:
+                return None
+        reply = answers[0]
+        if reply is not None and reply.error:
+            raise unpack(reply.error, reply.text)
+        return reply

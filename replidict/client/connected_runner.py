@@ -1,0 +1,149 @@
+"""The program's side of `connect`: opens the link to the cluster, and makes backups on this machine."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from functools import partial
+from pathlib import Path
+
+from typing_extensions import override
+
+from replidict.client.admin import RemoteAdmin
+from replidict.client.network_link import NetworkLink
+from replidict.client.node_search import RETRY_PAUSE
+from replidict.client.remote_copy import RemoteCopy
+from replidict.client.remote_runner import RemoteRunner
+from replidict.client.rpc import Client, UnreachableError
+from replidict.errors import AccessDenied, ReplidictError, raise_copy, waits_for_itself
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.values.codec import Codec
+from replidict.local_copy.runner import StopCallbacks
+from replidict.messages.peer_messages import Change, RemoveMember
+from replidict.options import Options
+from replidict.runtime.fork_hooks import workers_will_be_forked
+from replidict.runtime.poller import Poller, createPoller
+from replidict.runtime.threads import clock, in_node_thread
+from replidict.security import Security, is_same
+from replidict.storage.backup import Backup, make_backup
+from replidict.storage.snapshot import Snapshot, check
+from replidict.transport.process_connections import TcpDialer
+
+
+def link_of(copy: RemoteCopy) -> NetworkLink:
+    """Return the link of a connected process."""
+    assert isinstance(copy.link, NetworkLink)
+    return copy.link
+
+
+class ConnectedAdmin(RemoteAdmin):
+    """Also makes backups, which it downloads over a connection of their own."""
+
+    def __init__(self, copy: RemoteCopy, timeout: float, security: Security) -> None:
+        super().__init__(copy, timeout)
+        self._security = security
+
+    @override
+    def change(self, change: Change, seconds: float) -> None:
+        """A node that is removed stops before it can answer, so ask another one."""
+        if isinstance(change, RemoveMember) and not in_node_thread():
+            self.copy.look(partial(self._avoid, change.address))
+        super().change(change, seconds)
+
+    def _avoid(self, address: str) -> None:
+        link = link_of(self.copy)
+        if link.accepted and not link.alone and is_same(link.address, address):
+            link.move_on("it is being removed")
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a backup to a new file on this machine. It includes everything that this process has seen."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "no backup was made")
+        self.copy.await_copy()
+        self.copy.check_access(Touch("cluster", "back up"))
+        return make_backup(path, self._download)
+
+    def _download(self, temporary: Path, target: Path) -> Snapshot:
+        """Download a backup. Try again if the node fails, or if it is behind this process's copy."""
+        link = link_of(self.copy)
+        deadline = clock() + self._timeout
+        revision = self.copy.machine.revision
+        while True:
+            try:
+                host = link.host
+                with Client(host.address, security=self._security, timeout=self._timeout, at=host.target) as client:
+                    client.download_backup(temporary)
+                if not link.accepted:
+                    raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
+                if (made := check(temporary)).revision >= revision:
+                    return made
+                why = f"{client.address} has not caught up with this process yet"
+            except UnreachableError as error:
+                why = str(error)
+            temporary.unlink(missing_ok=True)
+            if self.copy.failure is not None:
+                raise_copy(self.copy.failure)
+            if clock() >= deadline:
+                raise ReplidictError(f"{target}: no backup was made: {why}")
+            time.sleep(RETRY_PAUSE)
+
+
+class ConnectedRunner(RemoteRunner):
+    """One program's connection to a cluster, and its copy of the dict."""
+
+    path = Path(os.devnull)
+    """A connected process has no directory, and so no files."""
+
+    def __init__(
+        self,
+        addresses: list[str],
+        security: Security,
+        codec: Codec,
+        options: Options,
+        timeout: float,
+        prefixes: tuple[str, ...] | None = None,
+    ) -> None:
+        """Connect, and wait for the copy. In a uWSGI process that has yet to fork, that is left to the first use.
+
+        Raises `SecurityError` if the credentials are wrong, or `ReplidictError` if no node accepts this process within
+        `timeout` seconds.
+        """
+        if security.token is not None and prefixes is None:
+            prefixes = ("",)  # the node narrows this to what the token may read
+        self._security = security
+        network = partial(_network, security)
+        link = partial(
+            NetworkLink,
+            addresses=addresses,
+            network=network,
+            clock=clock,
+            wall_clock=RemoteCopy.wall_clock,
+            rng=random.SystemRandom(),
+            timeout=timeout,
+        )
+        super().__init__(",".join(addresses), codec, options, timeout, link, prefixes)
+        self.copy.proposals.has_token = security.token is not None
+        self.cluster = ConnectedAdmin(self.copy, timeout, security)
+        self.backups = self.cluster
+        try:
+            if not workers_will_be_forked():
+                if in_node_thread():
+                    raise waits_for_itself(ReplidictError, "nothing was connected")
+                self.copy.await_copy()
+        except BaseException:
+            self.close()
+            raise
+
+    @override
+    def after_fork(self) -> None:
+        """A child that gets a token of its own can use the dict even if the parent's token has ended."""
+        if self._security.token_function is not None and isinstance(self.copy.failure, AccessDenied):
+            self.copy.failure = None
+            self.stop_callbacks = StopCallbacks()
+        super().after_fork()
+
+
+def _network(security: Security) -> tuple[Poller, TcpDialer]:
+    poller = createPoller("auto")
+    return poller, TcpDialer(poller, security)

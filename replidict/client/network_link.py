@@ -1,0 +1,409 @@
+"""The link of a connected process: it chooses a member of the cluster, and fails over to another one.
+
+This module has no sockets or clock of its own, so that the simulator can run it.
+
+Rules:
+
+1. The process tries the addresses that it was given and those of the members that its last node reported (see
+   `node_search`). The other attempts continue until its node reports a leader, so that a nearby node without one can't
+   shut out distant ones.
+2. It leaves a node that is silent, without a leader, behind or slow (see `node_judge`).
+3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
+   *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
+4. The first copy is shown to readers once it is current. If its node is not, the process takes the copy on to the other
+   nodes. If it finds no current one in time, it shows what it has, with a warning.
+5. Renewals and pings that are overdue are repeated on a `SideConnection`. A node can't answer what is stuck
+   behind a large write. Meanwhile, that write's progress and the answers on the side show that the node is alive.
+6. It returns to a given address when that is healthy (see `way_back`), but not during a large transfer, or while it
+   waits for a change of the members.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from math import inf
+
+import msgspec
+from typing_extensions import override
+
+from replidict.client.eras import Eras
+from replidict.client.link import NodeLink, decoded, program_name
+from replidict.client.node_judge import PROMPT, NodeJudge, Verdict
+from replidict.client.node_search import AVOID_AFTER_RETURN, AVOID_IF_SLOW, DialedConnection, Dialer, Host, NodeSearch
+from replidict.client.side_connection import SideConnection
+from replidict.client.way_back import WayBack
+from replidict.errors import ReplidictError, StorageError
+from replidict.fsm.commands import without_operations
+from replidict.fsm.state_machine import StateMachine
+from replidict.messages import copy_messages as msg
+from replidict.messages.member_names import is_placeholder
+from replidict.options import CLOCK_DRIFT
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.poller import Poller
+from replidict.status import Status
+from replidict.transport.framing import WireError
+from replidict.transport.timeouts import PING_INTERVAL
+from replidict.version import THIS
+
+SEARCH_FOR = 3.0
+"""How long a process that has loaded an old copy looks for a current one, in seconds, or half its timeout if that is
+less. Each node gets a third of that time."""
+
+LINES_PER_MINUTE = 5
+BESIDE_COMMAND = 1024  # more than the bytes that a `Forward` adds to its command
+
+
+class NetworkLink(NodeLink):
+    """A connected process's link to its cluster."""
+
+    connection: DialedConnection | None
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        *,
+        addresses: Sequence[str],
+        network: Callable[[], tuple[Poller, Dialer]],
+        clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+        rng: random.Random,
+        timeout: float,
+    ) -> None:
+        """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's. `rng`
+        must have no state in this process (see `eras`)."""
+        poller, self._dialer = network()
+        super().__init__(machine, poller, addresses[0], clock, rng)
+        self._network = network
+        self._timeout = timeout
+        self._wall_clock = wall_clock
+        self._eras = Eras(wall_clock)
+        self.era = self._eras.current
+        self.search = NodeSearch(addresses, self._dialer, rng, self._on_message)
+        self.host = Host(addresses[0], None)
+        """The host of the current or last connection. The node may know itself under another address."""
+        self._way_back = WayBack(self.search, self._dialer, clock, rng, self._on_message)
+        self._side: SideConnection | None = None
+        self._judge = NodeJudge(
+            clock(), has_other=lambda: self.search.has_other(self.host), is_loading=lambda: self.copy.is_receiving_state
+        )
+        self._refusal: ReplidictError | None = None  # why the node has refused the current connection
+        self._old_secret = False
+        self._pong: msg.Pong | None = None
+        self._ping_at = -inf
+        self._stepped_at = clock()
+        self._arrived_at: float | None = None  # when the first status arrived on the current connection
+        self._loaded_at: float | None = None  # when the first state arrived
+        self._log_throttle = LogThrottle("connected process")
+
+    @override
+    def for_child(self) -> NetworkLink:
+        link = NetworkLink(
+            self._machine,
+            addresses=self.search.given,
+            network=self._network,
+            clock=self.clock,
+            wall_clock=self._wall_clock,
+            rng=self.rng,
+            timeout=self._timeout,
+        )
+        link.search.inherit(self.search)
+        link._inherited = self.position
+        return link
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    @override
+    def fresh_as_of(self) -> float:
+        pong = self._pong
+        if pong is None or self.last_applied < pong.index:
+            return -inf
+        return pong.echo - pong.age * (1 + CLOCK_DRIFT)
+
+    @override
+    def cluster_time(self) -> int:
+        """The estimate is late by up to a round trip, so a ttl may look a little shorter than it is, but not longer."""
+        pong = self._pong
+        return 0 if pong is None else pong.clock + int((self.clock() - pong.echo) * 1000)
+
+    @property
+    @override
+    def has_wrong_credentials(self) -> bool:
+        return self.search.all_have_failed and self.search.denial is not None
+
+    @override
+    def slowness(self) -> str | None:
+        if not self.accepted or (waited := self._judge.ping_wait(self.clock())) <= PROMPT:
+            return None
+        return (
+            f"the node {self.address} has not answered a ping for {waited:.1f} s. The link from this process to it is "
+            "slow or loses packets, or that node is overloaded"
+        )
+
+    @override
+    def lag(self) -> float | None:
+        return self._judge.link_lag()
+
+    @override
+    def unreachable(self, seconds: float) -> ReplidictError:
+        if (denial := self.search.denial) is not None:
+            return denial(f"no node has accepted this process: {self.search.reasons()}")
+        return ReplidictError(f"no node has accepted this process within {seconds:g} s: check {self.needed}")
+
+    @property
+    @override
+    def needed(self) -> str:
+        return f"that a member of the cluster is running and reachable ({self.search.reasons()})"
+
+    @override
+    def own_status(self, status: Status) -> Status:
+        is_refused = not self.accepted and self.search.has_wrong_secret
+        return replace(status, sharing="connected", old_secret=self._old_secret or is_refused)
+
+    # -- the copy's thread --------------------------------------------------------------------------------------------
+
+    @property
+    @override
+    def due(self) -> float:
+        if self.connection is None:
+            due = min(self.search.due(self._stepped_at), self._stepped_at + self._ping_interval)
+        elif self.connection.dead:
+            return -inf
+        else:
+            due = min(self._ping_at, self._judge.node_due)
+        if not self.copy.is_readable and self._loaded_at is not None:
+            due = min(due, self._stepped_at + self._search_for / 10)
+        return due
+
+    @override
+    def step(self) -> None:
+        now = self.clock()
+        self._stepped_at = now
+        if paused := self._judge.clock.step(now, self._ping_interval):
+            self.search.on_pause(paused)
+        if self.connection is not None:
+            self._check(self.connection, now)
+        if not self.copy.is_readable and self.copy.has_state:
+            self._show_if_current(now)
+        if self.connection is None:
+            self._seek(now)
+        if self._side is not None:
+            self._side.step()
+        self._dialer.tick()
+
+    def _check(self, connection: DialedConnection, now: float) -> None:
+        if connection.dead:
+            self.move_on(connection.why)
+        elif verdict := self._judge.judge_node(connection.received_at):
+            self._leave_node(verdict)
+        elif now >= self._ping_at:
+            self._check_answers(connection, now)
+
+    def _check_answers(self, connection: DialedConnection, now: float) -> None:
+        """Leave the node if its answers are overdue, and otherwise send the next ping."""
+        judge = self._judge
+        judge.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates)
+        if verdict := judge.judge_answers(self._ping_interval, is_readable=self.copy.is_readable):
+            self._leave_node(verdict)
+            return
+        self._ping(now)
+        if now < judge.answers_due < self._ping_at:
+            self._ping_at = judge.answers_due
+        self.search.look_ahead(now)
+        if judge.is_served:
+            self.search.served_at = now
+        if self.copy.is_readable and not self.search.is_given(self.host):
+            self._return_if_possible(now)
+
+    def _return_if_possible(self, now: float) -> None:
+        """Move to a given address, if one has passed its trial (rule 6)."""
+        may_move = not (self._changes or self._judge.is_excused)
+        if (found := self._way_back.step(self._hello_for_trial, self.last_applied, may_move=may_move)) is not None:
+            host, connection = found
+            host.avoid(AVOID_AFTER_RETURN, now)
+            self.lost()
+            self._use(host, connection, now)
+
+    @cached_property
+    def _ping_interval(self) -> float:
+        """A node may have a thousand idle processes with partial copies."""
+        return PING_INTERVAL if self.copy.prefixes is None else 2 * PING_INTERVAL
+
+    def _ping(self, now: float) -> None:
+        self._ping_at = now + self._ping_interval
+        self._eras.current()  # so that an idle time is no gap
+        if self.post(msg.Ping(now)):
+            self._judge.on_ping(now)
+        if self._judge.needs_side_ping and self.copy.is_readable:
+            self.post_urgently(msg.Ping(now))
+
+    @property
+    def _search_for(self) -> float:
+        return min(SEARCH_FOR, self._timeout / 2)
+
+    def _show_if_current(self, now: float) -> None:
+        """Show the first copy, or look for a node that can bring it up to date (rule 4)."""
+        if self._loaded_at is None:
+            self._loaded_at = now
+        health = self._judge.health
+        wanted = health.first_current
+        if wanted is not None and self.last_applied >= wanted:
+            self.copy.show_copy()
+            return
+        is_over = now >= self._loaded_at + self._search_for
+        if not is_over and self._arrived_at is not None and not health.is_current:
+            has_had_its_time = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
+            if self._route is None or has_had_its_time:
+                if self.search.has_untried:
+                    self.move_on("it is not current")
+                else:
+                    is_over = self._route is None
+        if is_over:
+            if wanted is None or not health.is_current:
+                why = (
+                    f"has found no node that is up to date, so plain reads may return old values until it does. It has "
+                    f"the copy of {self.address}. Check that a majority of the members is running and reachable"
+                )
+                self._log_throttle.log("old copy", now, why)
+            self.copy.show_copy()
+
+    def _leave_node(self, verdict: Verdict) -> None:
+        if verdict.is_slow:
+            # The slow link may be the leader's, which is then about to hand over. So try the other members first.
+            if self.leader is not None:
+                self.search.postpone(self.leader, self.clock())
+            self.host.avoid(AVOID_IF_SLOW, self.clock())
+        self.move_on(verdict.why)
+
+    def move_on(self, why: str) -> None:
+        """Drop the connection, and try the next host."""
+        now = self.clock()
+        if self.accepted:
+            level = logging.WARNING if self.copy.is_readable else logging.INFO
+            self._log_throttle.log("moves", now, f"has left the node {self.address}: {why}", level, LINES_PER_MINUTE)
+        self.lost()
+        self.search.fail(self.host, self._refusal or ReplidictError(why), now)
+
+    @override
+    def lost(self) -> None:
+        if self._side is not None:
+            self._side.close()
+        self._side = None
+        self._way_back.close()
+        self._arrived_at = None
+        self._judge.on_disconnected()
+        self._eras.begin()
+        super().lost()
+
+    def _seek(self, now: float) -> None:
+        if (found := self.search.step(now)) is not None:
+            self._use(*found, now)
+        elif self.copy.is_readable and self.search.all_have_failed:
+            self._log_throttle.log("unreachable", now, f"can't reach any node: {self.search.reasons()}")
+        self._log_throttle.tick(now)
+
+    def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
+        self.host = host
+        self._eras.begin()
+        self._eras.current()  # so that the time without a node is not taken for a gap later
+        self._refusal = None
+        self._judge.on_connected(now)
+        self._ping_at = now + self._ping_interval
+        self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
+        self._introduce(connection, self._hello(now))
+
+    def _hello(self, now: float) -> msg.Connect:
+        applied, term_id = self.position
+        identity = self.search.identity
+        has_copy = self.copy.has_state
+        return msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
+
+    def _hello_for_trial(self) -> msg.Connect:
+        hello = self._hello(self.clock())
+        return msgspec.structs.replace(hello, subscribe=msg.Subscribe([], []), program=program_name())
+
+    @override
+    def send(self, command: bytes) -> bool:
+        """The node would drop the connection for an oversized message. So replace its command, as the node replaces
+        one that is too large for its options. The write then fails, instead of being sent again and again."""
+        fits = self.connection is None or len(command) + BESIDE_COMMAND <= self.connection.max_bytes
+        return super().send(command if fits else without_operations(command))
+
+    @override
+    def _send_urgently(self, body: bytes) -> None:
+        if self._side is not None:
+            self._side.send(body)
+
+    def _on_message(self, body: bytearray) -> None:
+        message: msg.ToConnected = decoded(msg.decode_to_connected, body)
+        match message:
+            case msg.Pong():
+                self._pong = message
+                self._judge.on_pong(message, self.clock())
+                self._ask_for_proof(self.post)
+            case msg.Connected(identity, address, old_secret, level):
+                self.node_level = level
+                self._note_secret(address, old_secret)
+                self.address = address
+                self.accepted = True
+                self.search.on_accepted(self.host, identity)
+                self.copy.on_accepted()
+                self._log_throttle.log("moves", self.clock(), f"uses {address}", logging.INFO, LINES_PER_MINUTE)
+            case msg.AttachRefused(why, try_again):
+                self._refusal = (ReplidictError if try_again else StorageError)(why)
+                raise WireError("refused", why)
+            case _:
+                self.copy.on_message(message)
+
+    @override
+    def on_part(self, query: int | None) -> None:
+        self._judge.on_part(("update", self.updates) if query is None else query, self.clock())
+
+    def _note_secret(self, address: str, is_old: bool) -> None:
+        if is_old and not self._old_secret:
+            why = (
+                f"uses a secret that {address} still accepts, but that is not its first. If the cluster's secret is "
+                "being changed, restart this program with the new one before the old one is removed"
+            )
+            self._log_throttle.log("old secret", self.clock(), why)
+        self._old_secret = is_old
+
+    def _on_side(self, body: bytearray) -> None:
+        message: msg.ToConnected = decoded(msg.decode_to_connected, body)
+        if isinstance(message, msg.Pong):
+            self._judge.on_side_pong(message, self.clock())
+            self._ask_for_proof(self.post_urgently)
+        elif isinstance(message, msg.Reply | msg.Renewed):
+            self.copy.on_message(message)
+
+    def _ask_for_proof(self, post: Callable[[msg.AskIndex], bool]) -> None:
+        """Request a read index if the node may be behind. `post` sends on the connection that has just answered."""
+        health = self._judge.health
+        if health.needs_read_index:
+            self.ask(health.on_read_index, post)
+
+    @override
+    def on_status(self, message: msg.NodeStatus) -> None:
+        """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
+        is_new_term = message.status.term > self.term
+        self._judge.on_status(self.clock(), has_leader=message.route is not None, is_new_term=is_new_term)
+        super().on_status(message)
+        search = self.search
+        known = search.addresses if message.route is None else search.given
+        peers = [address for address in message.status.peers if not is_placeholder(address)]
+        search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *peers])]))
+        if self._arrived_at is None:
+            self._arrived_at = self.clock()
+            search.look_ahead(self._arrived_at)
+        if message.route is not None and self.copy.is_readable:
+            search.end_attempts()
+
+    @override
+    def leave(self) -> None:
+        self.search.end_attempts()
+        super().leave()
+        self._dialer.tick()

@@ -1,0 +1,279 @@
+"""Decides when a connected process leaves its node. This module has no sockets or clock of its own.
+
+Rules:
+
+1. Time in which this process was paused never counts (see `running_clock`).
+2. The process leaves a node that has been silent, without a leader, or behind (see `node_health`) for `FAILOVER_AFTER`
+   seconds.
+3. It also leaves when its oldest unanswered ping or write is `PATIENCE` seconds old, although bytes may be arriving.
+4. A write counts only while the way from the process to the leader is slow, and `SLOWER` times as slow as the way from
+   the leader to its majority. Otherwise the write would wait just as long on any other node.
+5. No answer is overdue while a large transfer makes progress (see `transfers`).
+6. Moving doesn't help if all nodes are behind, or if the process's own line is slow. So each move away from a node that
+   is behind or late doubles the tolerance for that fault, but not for the other one. Both are reset when a current node
+   has answered promptly for `WELL_AFTER` seconds, or when the leader changes.
+7. If the process knows no other node, it only leaves a silent one, to connect to it again.
+
+`tests/client/situations.py` has a table of situations and their verdicts.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable
+from math import inf
+from typing import NamedTuple
+
+from replidict.client.node_health import NodeHealth
+from replidict.client.node_search import DialedConnection
+from replidict.client.running_clock import RunningClock
+from replidict.client.transfers import Transfers
+from replidict.local_copy.proposals import InFlight
+from replidict.messages.copy_messages import Pong
+from replidict.transport.timeouts import PING_INTERVAL
+
+FAILOVER_AFTER = 2.0
+"""How long a node may be silent, without a leader, or behind, in seconds (rule 2)."""
+
+SHORTEST_STAY = 0.5
+"""How long the process stays with a node that has no leader either, in seconds. In a long outage, this grows to
+`FAILOVER_AFTER`, so that the nodes are not kept busy with handshakes."""
+
+PATIENCE = 3.0
+"""How long a ping or a write may go unanswered, in seconds (rule 3)."""
+
+PROMPT = 1.0
+"""An answer that takes more than this many seconds is late."""
+
+SLOWER = 4
+"""A link is blamed for a late write only if it is this many times as slow as the leader's links (rule 4)."""
+
+WELL_AFTER = 16.0
+"""After this many seconds without trouble, the tolerance is reset (rule 6). No longer lag is ever tolerated."""
+
+
+class Verdict(NamedTuple):
+    """Why the process leaves its node."""
+
+    why: str
+    is_slow: bool = False
+    """Whether the node works, but too slowly. It would accept the process again, so it has to be avoided."""
+
+
+class NodeJudge:
+    """Judges the nodes of one process, one after another.
+
+    Arguments and results are times on the process's clock. The attributes are running times, unless they say otherwise.
+    """
+
+    def __init__(self, now: float, has_other: Callable[[], bool], is_loading: Callable[[], bool]) -> None:
+        """`has_other` tells whether the process knows another node, and `is_loading` whether its node is in the middle
+        of sending the whole state."""
+        self.clock = RunningClock(now)
+        """The caller must call its `step` before it asks for a verdict."""
+        self._has_other = has_other
+        self._is_loading = is_loading
+        self._reset_tolerance()
+        self._troubled_at = -inf  # when the process last moved, or got a late answer
+        self._led_at = now  # when a current node with a leader was last heard, on any connection
+        self.on_connected(now)
+
+    def _reset_tolerance(self) -> None:
+        self._patience = PATIENCE
+        self._tolerated_lag = FAILOVER_AFTER
+
+    # -- what happens -------------------------------------------------------------------------------------------------
+
+    def on_connected(self, now: float) -> None:
+        """Begin to judge another node."""
+        now = self.clock.at(now)
+        self.health = NodeHealth()
+        self.transfers = Transfers(now)
+        self._heard_at = now
+        self._arrived_at = inf  # when the first status came
+        self._has_leader = False
+        self._pings: deque[float] = deque()  # when the unanswered ones were sent, on the process's clock
+        self._oldest_ping = inf  # on the process's clock, for other threads
+        self._oldest_write = inf  # on the process's clock
+        self._answered_at = now  # when the last answered ping was sent
+        self._excused_until = now  # the wait for an answer counts from here at the earliest
+        self._staleness = 0.0  # the age of the node's copy when its last pong arrived
+        self._leader_age = 0.0
+
+    def on_disconnected(self) -> None:
+        """Forget whether the node was current."""
+        self.health = NodeHealth()
+
+    def on_status(self, now: float, *, has_leader: bool, is_new_term: bool) -> None:
+        """Note a status report of the node."""
+        self._arrived_at = min(self._arrived_at, self.clock.at(now))
+        self._has_leader = has_leader
+        if is_new_term:  # with another leader, other nodes may be the slow ones
+            self._reset_tolerance()
+
+    def on_ping(self, now: float) -> None:
+        """Note that a ping was sent on the main connection."""
+        self._pings.append(now)
+        self._oldest_ping = self._pings[0]
+
+    def on_pong(self, pong: Pong, now: float) -> None:
+        """Note an answer on the main connection. The node may have skipped earlier pings."""
+        while self._pings and self._pings[0] <= pong.echo:
+            self._pings.popleft()
+        self._oldest_ping = self._pings[0] if self._pings else inf
+        now = self.clock.at(now)
+        self._answered_at = self.clock.at(pong.echo)
+        self.health.on_pong(pong, self._answered_at, now)
+        self.transfers.on_pong(now)
+        round_trip = now - self._answered_at
+        self._staleness = round_trip + pong.age
+        self._leader_age = pong.leader_age
+        if round_trip > PROMPT or self._links_delay_writes:
+            self._troubled_at = now
+        elif self.health.is_current and now >= self._troubled_at + WELL_AFTER:
+            self._reset_tolerance()
+
+    def on_side_pong(self, pong: Pong, now: float) -> None:
+        """Note an answer on the side connection. It is a sign of life only while a write blocks the main one."""
+        now = self.clock.at(now)
+        self.health.on_pong(pong, self.clock.at(pong.echo), now)
+        if self.transfers.is_uploading:
+            self._heard_at = now
+
+    def on_part(self, transfer: Hashable, now: float) -> None:
+        """Note that a part of a scan or of an update has arrived."""
+        self.transfers.on_part(transfer, self.clock.at(now))
+
+    def observe(self, connection: DialedConnection, writes: InFlight | None, received: int) -> None:
+        """Look at what is on its way. `received` grows with each whole entry or update. Call this before each ping."""
+        clock = self.clock
+        transfers = self.transfers
+        since, size = writes or (inf, 0)
+        if since != self._oldest_write:
+            self._oldest_write = since
+            transfers.on_next_write(clock.now)
+        transfers.observe_upload(size, clock.at(since), connection.progress, clock.now)
+        transfers.observe_download(connection.arriving, received, clock.at(connection.received_at), clock.now)
+        transfers.forget_parts(clock.now - self._patience)
+        self._heard_at = max(self._heard_at, transfers.uploaded_at)
+
+    # -- verdicts -----------------------------------------------------------------------------------------------------
+
+    def judge_node(self, received_at: float) -> Verdict | None:
+        """Return why to leave the node now, if rule 2 says so. Call this in each step, with the time at which the last
+        bytes have arrived."""
+        heard_at = self.clock.at(received_at)
+        if heard_at > self._heard_at:
+            self._heard_at = heard_at
+        # A leader is not enough. On a half-broken link, a node finds it again and again, but never becomes current.
+        is_well = self._has_leader and self.health.is_current
+        if is_well or self._is_loading():
+            self._led_at = self._heard_at
+        if self.clock.now >= self._heard_at + FAILOVER_AFTER:
+            return Verdict(f"it has been silent for {FAILOVER_AFTER:g} s")
+        return None if is_well else self._judge_progress()
+
+    def _judge_progress(self) -> Verdict | None:
+        """Judge a node that answers, but has no leader or may be behind."""
+        if not self._has_leader or self._is_loading():
+            self.health.forgive_lag()
+        if not self._has_leader and self.clock.now >= self._leaderless_until:
+            return Verdict("it has no leader")
+        if self.health.lag >= self._tolerated_lag and self._has_other():
+            self._tolerated_lag = min(2 * self._tolerated_lag, WELL_AFTER)
+            return self._leave_slow_node("it has fallen behind its cluster")
+        return None
+
+    def judge_answers(self, ping_interval: float, *, is_readable: bool) -> Verdict | None:
+        """Return why to leave the node now, if rule 3 says so. Call this after `observe`. `is_readable` says whether
+        the process has shown its first copy."""
+        now = self.clock.now
+        if self._is_loading() or not is_readable:
+            self._excuse(now)
+        elif not self._has_leader:  # the node gets to answer one ping under its next leader
+            self._excuse(now + ping_interval + PING_INTERVAL - self._patience)
+        self._excuse(self.transfers.advanced_at)
+        if now < self._overdue_at or not self._has_other():
+            return None
+        why = (
+            f"an answer has been overdue for {self._patience:g} s, so the link to it, or from it to the leader, is "
+            "slow or loses packets"
+        )
+        self._patience *= 2
+        return self._leave_slow_node(why)
+
+    @property
+    def node_due(self) -> float:
+        """When `judge_node` must be called next, unless a message arrives first."""
+        due = self._heard_at + FAILOVER_AFTER
+        if not self._has_leader:
+            due = min(due, self._leaderless_until)
+        return due + self.clock.paused
+
+    @property
+    def answers_due(self) -> float:
+        """When the oldest ping or write becomes overdue."""
+        return self._overdue_at + self.clock.paused
+
+    def _leave_slow_node(self, why: str) -> Verdict:
+        """Return the verdict, and keep the raised tolerance for the next node (rule 6)."""
+        self._troubled_at = self.clock.now
+        return Verdict(why, is_slow=True)
+
+    def _excuse(self, until: float) -> None:
+        self._excused_until = max(self._excused_until, until)
+
+    @property
+    def _leaderless_until(self) -> float:
+        """When to leave the node if it still has no leader."""
+        if self._arrived_at == inf or not self._has_other():
+            return inf
+        outage = self._arrived_at - self._led_at
+        stay = min(max(outage / 8, SHORTEST_STAY), FAILOVER_AFTER)
+        return max(self._led_at + FAILOVER_AFTER, self._arrived_at + stay)
+
+    @property
+    def _overdue_at(self) -> float:
+        oldest = self._oldest_ping
+        if self._links_delay_writes:
+            oldest = min(oldest, self._oldest_write)
+        if oldest == inf:
+            return inf
+        return max(self.clock.at(oldest), self._excused_until) + self._patience
+
+    @property
+    def _links_delay_writes(self) -> bool:
+        """Whether a link may be what delays the writes (rule 4)."""
+        unanswered_for = self.clock.at(self._pings[-1]) - self.clock.at(self._pings[0]) if self._pings else 0.0
+        return self._is_slow(max(self._staleness, unanswered_for))
+
+    def _is_slow(self, seconds: float) -> bool:
+        return seconds > max(PROMPT, SLOWER * self._leader_age)
+
+    # -- what else the link wants to know -----------------------------------------------------------------------------
+
+    @property
+    def is_served(self) -> bool:
+        """Whether the node has a leader and is current, and the process has not only just arrived."""
+        return self._has_leader and self.health.is_current and self.clock.now >= self._arrived_at + PROMPT
+
+    @property
+    def is_excused(self) -> bool:
+        """Whether the node has just had an excuse, such as a large transfer that a move would make start over."""
+        return self.clock.now < self._excused_until + PROMPT
+
+    @property
+    def needs_side_ping(self) -> bool:
+        """Whether pings are held up on the main connection."""
+        now = self.clock.now
+        is_behind_upload = self.transfers.is_uploading and now >= self._heard_at + PING_INTERVAL
+        return is_behind_upload or now >= self._answered_at + FAILOVER_AFTER
+
+    def link_lag(self) -> float | None:
+        """Return how old the leader's news was in the last pong, if a link is to blame (rule 4). Thread-safe."""
+        seconds = self._staleness
+        return seconds if self._is_slow(seconds) and seconds < inf else None
+
+    def ping_wait(self, now: float) -> float:
+        """Return the age of the oldest unanswered ping, or 0. Thread-safe."""
+        return max(now - self._oldest_ping, 0.0)

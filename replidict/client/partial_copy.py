@@ -1,0 +1,521 @@
+"""The copy of a process that keeps only the keys with certain prefixes (`copy=`). It applies effects, not the log.
+
+Rules:
+
+1. The state machine holds the copied keys, the revision and the deadlines of some leases. It applies no commands.
+2. An update is applied as a whole, and the keys first. So a caller that gets an answer or an event finds the copy at
+   least as new.
+3. New watches and pins are sent before any later write or read, so that they include its effect.
+4. After reconnecting, the process gets its leases and requests again, and repeats its unanswered writes and queries.
+   Its keys and watches continue from the history of the new node. If that is too short, it gets all its keys again.
+5. A node of release 0.5.0 sends the log instead while its cluster is at feature level 4. The process ignores that, and
+   connects again once the level has risen.
+6. Each watch has its own history. The copy's `history` only says when pinned keys were stored, for registrations.
+7. With an access token, the copy has only what that may read. New rights take effect with the update that has their
+   keys. If the token has ended or lost a right, the copy stops. Until the copy is first shown, its node may lag behind
+   an update of the token, so the first rights are not final.
+8. Most calls only send a read or a write, and get an update with nothing but the reply. If that is all that has
+   happened, a step is *short*, and leaves the link, the leases and the watches alone.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Hashable, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from math import inf
+from operator import itemgetter
+from typing import Any
+
+from msgspec.structs import replace as replace_in
+from typing_extensions import override
+
+from replidict.client.link import NodeLink, decoded
+from replidict.client.remote_copy import RemoteCopy
+from replidict.client.remote_reads import RemoteReads
+from replidict.client.remote_watches import RemoteWatches
+from replidict.errors import AccessDenied, MissingRight, ReadTimeout, ReplidictError
+from replidict.fsm.access.guard import LEASES_MAX
+from replidict.fsm.access.rights import Access
+from replidict.fsm.outcomes import BatchApplied, Changes, Item, KeyChange, Refusal, SessionOpened
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import Codec
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.local_copy.loop import LONGEST_PAUSE
+from replidict.local_copy.reads import Read
+from replidict.local_copy.watch_history import Cursor, Interest, MirroredChanges
+from replidict.messages import copy_messages as msg
+from replidict.messages import effects as fx
+from replidict.messages.queries import pack_text
+from replidict.options import Options
+from replidict.runtime.logging_thread import Logger
+from replidict.status import Status
+from replidict.transport.framing import WireError
+
+logger = Logger(__name__)
+
+COPY_LEVEL = 5
+"""The feature level from which nodes serve partial copies."""
+
+_OWN_KEYS = "replidict."
+"""Adapters copy keys with this prefix if their token allows it. From feature level 6 on, it doesn't have to."""
+
+
+class PartialCopy(RemoteCopy):
+    """The copy of one attached or connected process, with only some keys."""
+
+    reads: RemoteReads
+    prefixes: tuple[str, ...]
+    mirrored_changes: MirroredChanges
+
+    def __init__(
+        self,
+        codec: Codec,
+        options: Options,
+        wake: Callable[[], None],
+        link: Callable[[StateMachine], NodeLink],
+        prefixes: tuple[str, ...],
+    ) -> None:
+        """No prefix may begin with another one."""
+        self._wanted = prefixes
+        super().__init__(codec, options, wake, link)
+
+    @override
+    def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        def wake_for_full_step() -> None:
+            self._needs_full_step = True
+            wake()
+
+        self._needs_full_step = True
+        self._has_replies = False
+        self._was_short = False
+        self._due = -inf  # when the next full step is due
+        super()._begin(machine, link, wake)
+        self._wake = wake_for_full_step  # for everything but reads and writes
+        self.prefixes = self._wanted
+        self.mirrored_changes = MirroredChanges(machine)
+        self.access = None  # a forked child may have another token
+        self._next_number = count(1).__next__
+        self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
+        self._watches = RemoteWatches(machine, self._options, self._next_number)
+        self._pins: dict[int, bytes] = {}
+        self._pinned: set[Hashable] = set()  # the keys of the pins that the node knows
+        self._new_pins: deque[int] = deque()
+        self._ended_pins: deque[int] = deque()
+        self._update: list[fx.Effect] = []
+        self._progress: fx.Progress | None = None
+        self._standings: dict[int, fx.Standing] = {}
+        self._series: set[str] = set()
+        self._granted: msg.Granted | None = None  # the rights that come with the next update
+        self._generation: int | None = None
+        self._catching_up: tuple[Read, float] | None = None  # a barrier, and when to stop waiting for it
+        self._token_ended: AccessDenied | None = None
+        self._waits_for_level = False  # rule 5
+        self.locks.standing_of = self._standing_of
+
+    @override
+    def restart_after_fork(self, wake: Callable[[], None]) -> None:
+        self._watches.abandon()
+        super().restart_after_fork(wake)
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    @override
+    def is_receiving_state(self) -> bool:
+        return super().is_receiving_state or (bool(self._update) and not self.reads.is_served)
+
+    @override
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        return ReadTimeout(self._why_not_served()) if self._waits_for_level else super().copy_timeout(seconds)
+
+    @override
+    def status(self) -> Status:
+        status = super().status()
+        progress = self._progress
+        if progress is None:
+            return status
+        keys, leases, locks, waiting, expired, size = progress.counts
+        status = replace(status, keys=keys, leases=leases, locks=locks, waiting=waiting, expired=expired)
+        return replace(status, dict_bytes=size, watchers=self._watches.count)
+
+    @override
+    def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
+        cursor = self._watches.open(interest, wake, after)
+        self._wake()
+        return cursor
+
+    @override
+    def last_read(self, key: bytes) -> bytes | None:
+        return self.reads.recent.get(key)
+
+    @override
+    def pin(self, key: bytes) -> Callable[[], object]:
+        number = self._next_number()
+        self._pins[number] = key
+        self._new_pins.append(number)
+        return partial(self._ended_pins.append, number)
+
+    @override
+    def lease_has_keys(self, lease: int) -> bool:
+        """Only pinned keys count."""
+        rows = map(self.machine.items.get, self._pinned)
+        return any(isinstance(row, fx.Row) and row.lease == lease for row in rows)
+
+    @property
+    @override
+    def lock_names(self) -> Collection[str]:
+        """As of the last update."""
+        return super().lock_names if self._progress is None else self._progress.transact_locks
+
+    @property
+    @override
+    def known_series(self) -> Collection[str]:
+        return self._series
+
+    @override
+    def note_series(self, prefix: str) -> None:
+        self._series.add(prefix)
+
+    @override
+    def has_job(self, request: int) -> bool:
+        standing = self._standing_of(request, None)
+        return standing.token is not None or standing.reserved
+
+    def _standing_of(self, request: int, lock_name: str | None) -> fx.Standing:
+        return self._standings.get(request) or fx.Standing(request, taken_away=self.why_taken_away(request))
+
+    # -- messages to the node -----------------------------------------------------------------------------------------
+
+    @override
+    def subscription(self) -> msg.Subscribe:
+        self._forget_ended()
+        self._new_pins.clear()
+        prefixes = [*map(pack_text, self._wanted)]
+        pins = self._pin([*self._pins])
+        # A token may name only so many leases. The granted ones come first, and the node learns of the pending ones
+        # from the batches that request them.
+        leases = self.leases.held[: LEASES_MAX if self.proposals.has_token else None]
+        return msg.Subscribe(self._watches.take_all(), pins, prefixes, [*leases], self.locks.open, self._resume())
+
+    def _resume(self) -> msg.Resume | None:
+        """Describe the copy for a new node, unless that couldn't verify which log it is from."""
+        index, term_id = self.link.position
+        if not (self.has_state and self.prefixes) or term_id is None:
+            return None
+        return msg.Resume(index, self.machine.revision, [*map(pack_text, self.prefixes)])
+
+    @override
+    def before_sending(self) -> None:
+        """Send new watches and pins (rule 3)."""
+        if self._must_subscribe:
+            numbers = [self._new_pins.popleft() for _ in range(len(self._new_pins))]
+            self.link.post(msg.Subscribe(self._watches.take_new(), self._pin(numbers)))  # or with the next connection
+
+    @property
+    def _must_subscribe(self) -> bool:
+        """Whether there are new watches or pins, and a node that can be told of them."""
+        return self.has_state and self.link.accepted and bool(self._new_pins or self._watches.new)
+
+    def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
+        pins = [(number, self._pins[number]) for number in numbers if number in self._pins]
+        self._pinned.update(canonical_key(key) for _, key in pins)
+        return pins
+
+    def _forget_ended(self) -> list[int]:
+        """Forget the watches, pins and queries that nobody needs any more, and return their numbers."""
+        numbers = [self._ended_pins.popleft() for _ in range(len(self._ended_pins))]
+        if numbers:
+            for number in numbers:
+                self._pins.pop(number, None)
+            ended = self._pinned - {*map(canonical_key, [*self._pins.values()])}
+            self._pinned -= ended
+            self.machine.mirror({key: None for key in ended if not self.copies(key)}, self.machine.revision)
+        return numbers + self._watches.take_closed() + self.reads.take_abandoned()
+
+    @override
+    def step(self) -> None:
+        proposals = self.proposals
+        is_for_calls = self._has_replies or proposals.waiting or self.reads.new
+        has_more = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
+        self._has_replies = False
+        # A lost connection must end the era before the next batch is made (see `eras`).
+        if is_for_calls and not has_more and self.clock() < self._due and self._is_connected():  # rule 8
+            self._was_short = True
+            if proposals.waiting or proposals.unsent:
+                proposals.step()
+            if self.reads.new:
+                self.reads.step()
+            return
+        self._was_short = False
+        self._needs_full_step = False
+        if self._token_ended is not None:
+            raise self._token_ended
+        self.before_sending()
+        super().step()
+        self._watches.wake()
+
+    @override
+    def idle_until(self) -> float:
+        if not self._was_short:
+            due = -inf if self._needs_full_step or self._must_subscribe else super().idle_until()
+            self._due = min(due, self.clock() + LONGEST_PAUSE)
+            return self._due
+        if self._needs_full_step or not self._is_connected():
+            self._due = -inf
+        elif self.leases.due < self._due:  # a renewal has been answered
+            self._due = self.leases.due
+        has_calls = self.proposals.waiting or (self.reads.new and self.reads.waiting)
+        return -inf if has_calls else self._due
+
+    def _is_connected(self) -> bool:
+        connection = self.link.connection
+        return connection is not None and not connection.dead
+
+    @override
+    def _hide_expired(self) -> bool:
+        return False
+
+    # -- messages from the node ---------------------------------------------------------------------------------------
+
+    @override
+    def on_disconnected(self) -> None:
+        super().on_disconnected()
+        self._update = []
+        self._waits_for_level = False
+        self._needs_full_step = True
+        self.reads.on_disconnected()
+        self._watches.on_disconnected()
+
+    @override
+    def on_message(self, message: msg.ForCopy) -> None:
+        if isinstance(message, msg.Effects):
+            self._on_effects(decoded(fx.decode_effects, message.effects))
+            return
+        self._needs_full_step = True
+        if isinstance(message, msg.Granted):
+            self._granted = message
+        elif isinstance(message, msg.TokenEnded):
+            self._on_token_ended(message)
+        elif isinstance(message, msg.StateHeader | msg.Rows | msg.Entries):
+            self._wait_for_level()
+            return
+        elif isinstance(message, msg.NodeStatus) and self._waits_for_level:
+            if message.status.feature_level >= COPY_LEVEL:
+                raise WireError("closed", "the feature level has risen")
+        elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
+            self.link.post(msg.Cancel(ended))
+        super().on_message(message)
+
+    def _take_rights(self) -> Access | None:
+        """Return the rights that come with this update, if any. If they can't be used, have the next step stop."""
+        granted = self._granted
+        self._granted = None
+        if granted is None:
+            return None
+        access = Access(granted.name, granted.read, granted.write)
+        if self.is_readable and self._generation != granted.generation:
+            self._token_ended = access.narrowed()
+        self._generation = granted.generation
+        return access
+
+    @override
+    def show_copy(self) -> None:
+        """Raise `AccessDenied` instead if a copied prefix would look empty, even once the node is current (rule 7)."""
+        access = self.access
+        now = self.link.clock()
+        needed = [each for each in self._wanted if each and not each.startswith(_OWN_KEYS)]
+        if access is None or not (unreadable := [each for each in needed if not access.visible(each)]):
+            super().show_copy()
+            return
+        if self._catching_up is None:
+            self._catching_up = Read(self._wake), now + self.timeout / 4
+            self.reads.submit(self._catching_up[0])
+        barrier, deadline = self._catching_up
+        if barrier.answered or now >= deadline:
+            why = access.reads_nothing(unreadable[0])
+            raise MissingRight(f"{why}: give it that right, or remove the prefix from copy=")
+
+    def _on_token_ended(self, message: msg.TokenEnded) -> None:
+        """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
+        if not self.is_readable and self.access is not None and message.why == str(self.access.narrowed()):
+            raise WireError("closed", "the token has changed")  # rule 7
+        self._token_ended = AccessDenied(message.why)
+        if message.is_complete:
+            for outcome in decoded(fx.decode_effects, message.outcomes):
+                if isinstance(outcome, fx.BatchOutcome):
+                    self.proposals.on_outcome(_outcome_of(outcome))
+            self.proposals.on_session_ended()
+
+    def _wait_for_level(self) -> None:
+        if not self._waits_for_level:
+            self._waits_for_level = True
+            logger.warning("%s", self._why_not_served())
+
+    def _why_not_served(self) -> str:
+        return (
+            f"copy= needs feature level {COPY_LEVEL}, which the cluster of {self.link.address} has not reached, "
+            f"because {self.feature_level.waits_for or 'its last upgrade is not finished'}"
+        )
+
+    def _on_effects(self, effects: list[fx.Effect]) -> None:
+        """Collect the parts of an update, and apply it when its last effect has come."""
+        for effect in effects:
+            if type(effect) is fx.Progress:
+                self.link.updates += 1
+                update = self._update
+                self._update = []
+                self._apply_update(update, effect)
+            elif type(effect) is fx.Page:
+                self.reads.on_page(effect)
+                self.link.on_part(effect.number)
+            else:
+                self._update.append(effect)
+        if self._update:
+            self.link.on_part(None)
+
+    def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
+        if progress.index < self.machine.applied_index and self.has_state:
+            raise WireError("protocol", "an update that is older than this copy")
+        if self._has_only_replies(update, progress):
+            self._apply_replies(update, progress)
+            return
+        self._needs_full_step = True
+        access = self._take_rights()
+        if self._token_ended is None:
+            self._apply_effects(update, progress, access)
+
+    def _has_only_replies(self, update: list[fx.Effect], progress: fx.Progress) -> bool:
+        """Whether an update answers some calls, and changes no key, lease, watch, setting or right (rule 8)."""
+        if not update or not self.reads.is_served or progress.is_whole or progress.system_rows is not None:
+            return False
+        return self._granted is None and self._token_ended is None and _REPLIES.issuperset(map(type, update))
+
+    def _apply_replies(self, replies: list[fx.Effect], progress: fx.Progress) -> None:
+        if progress.index != self.machine.applied_index:
+            self.machine.mirror({}, progress.revision)
+            self._note_progress(progress)
+            self._watches.on_update([], [], progress.revision)
+        self._has_replies = True
+        for reply in replies:
+            if type(reply) is fx.Answer:
+                self.reads.on_answer(reply)
+            elif type(reply) is fx.BatchOutcome:
+                self.proposals.on_outcome(_outcome_of(reply))
+
+    def _note_progress(self, progress: fx.Progress) -> None:
+        if self._progress is not None and self._progress.destroyed != progress.destroyed:
+            self._series = set()
+        self._progress = progress
+        self.machine.applied_index = progress.index
+        self.machine.coordination.clock.now = progress.clock
+
+    def _apply_effects(self, update: list[fx.Effect], progress: fx.Progress, access: Access | None) -> None:
+        machine = self.machine
+        has_gap = progress.is_whole or not self.reads.is_served  # whether the process may have missed outcomes
+        kinds: dict[type, list[Any]] = defaultdict(list)
+        for effect in update:
+            kinds[_GROUPS.get(type(effect), type(effect))].append(effect)
+        if progress.system_rows is not None:
+            machine.use_settings(progress.system_rows)
+        self._apply_leases(kinds[fx.LeaseState], has_gap)
+        prefixes = self.prefixes if access is None else access.visible(*self._wanted)
+        self._apply_keys(kinds[fx.Row], progress, prefixes)
+        if access is not None:
+            self.access = access
+            self.prefixes = prefixes
+        if self._pinned and not has_gap:
+            self._keep_history(kinds[fx.Row])
+        self._note_progress(progress)
+        self._apply_standings(kinds[fx.Standing])
+        self._watches.on_update(kinds[fx.Watching], kinds[fx.WatchEvent], progress.revision)
+        if has_gap:
+            self._series = set()
+            self.on_snapshot_installed()  # first, so that a dropped session doesn't cause a write to be sent again
+            self.has_state = True
+            self.reads.is_served = True
+        for outcome in kinds[fx.BatchOutcome]:
+            self.proposals.on_outcome(_outcome_of(outcome))
+        if not has_gap and (kinds[fx.LeaseState] or kinds[fx.Standing]):
+            leases = dict.fromkeys(f"lease:{each.lease}" for each in kinds[fx.LeaseState])
+            self.on_changes(Changes(system_rows=leases, requests=tuple(each.request for each in kinds[fx.Standing])))
+        for answer in kinds[fx.Answer]:
+            self.reads.on_answer(answer)
+
+    def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress, prefixes: tuple[str, ...]) -> None:
+        """`prefixes` are those that the process copies from this update on."""
+        machine = self.machine
+        changed = dict[Hashable, Item | None]()
+        for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
+            if fx.is_under(key, prefixes) or key in self._pinned:  # the node may not know yet that a pin has ended
+                changed[key] = effect if type(effect) is fx.Row else None
+        if not (progress.is_whole or self.reads.is_served):
+            self._add_unchanged_values(changed)
+        if progress.is_whole or prefixes != self.prefixes:
+            self.mirrored_changes.note_gap(progress.revision)
+        else:
+            self.mirrored_changes.note([(each.key, type(each) is fx.Row) for each in effects], progress.revision)
+        if progress.is_whole:
+            machine.mirror_all(_in_order(changed), progress.revision)
+        elif prefixes != self.prefixes:  # the new keys belong between the others
+            machine.mirror_all(_in_order(machine.items | changed), progress.revision)
+        else:
+            removed: dict[Hashable, Item | None] = {key: None for key, row in changed.items() if row is None}
+            machine.mirror(removed | _in_order(changed), progress.revision)
+
+    def _add_unchanged_values(self, changed: dict[Hashable, Item | None]) -> None:
+        """Complete the rows for which the first update of a connection has only the deadline and the lease."""
+        for key, row in changed.items():
+            if row is not None and (kept := self.machine.items.get(key)) is not None and kept.revision == row.revision:
+                changed[key] = replace_in(row, value=kept.value)
+
+    def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
+        """Record when pinned keys were stored, but not their values (rule 6)."""
+        history = self.history
+        for each in effects:
+            if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:
+                history.keep([KeyChange(each.position, each.key, b"", each.revision, None, "set")])
+                history.newest = each.revision
+                history.announced = each.revision
+
+    def _apply_leases(self, states: list[fx.LeaseState], has_gap: bool) -> None:
+        clock = self.machine.coordination.clock
+        if has_gap:
+            clock.leases.remove_all([*clock.leases.entries.keys() - {each.lease for each in states}])
+        for each in states:
+            clock.leases.set(each.lease, each.deadline)
+
+    def _apply_standings(self, standings: list[fx.Standing]) -> None:
+        for each in standings:
+            if each.taken_away is not None:
+                self.machine.coordination.queues.note_loss(each.request, each.taken_away)
+            if each.token is None and not each.waits:
+                self._standings.pop(each.request, None)
+            else:
+                self._standings[each.request] = each
+
+    @override
+    def stop(self, failure: ReplidictError) -> None:
+        super().stop(failure)
+        self._watches.wake_all()
+
+
+_REPLIES = frozenset([fx.Answer, fx.BatchOutcome])
+
+_GROUPS: dict[type, type] = {fx.Removed: fx.Row, fx.SessionOutcome: fx.BatchOutcome}
+"""The kinds of effect that must stay in order with another kind."""
+
+
+def _in_order(items: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
+    """Return the items that are not None, in the dict's insertion order."""
+    rows = sorted([(row.position, key, row) for key, row in items.items() if row is not None], key=itemgetter(0))
+    return {key: row for _, key, row in rows}
+
+
+def _outcome_of(effect: fx.SessionOutcome | fx.BatchOutcome) -> SessionOpened | BatchApplied:
+    if isinstance(effect, fx.SessionOutcome):
+        return SessionOpened(effect.nonce, effect.session)
+    results = effect.results
+    return BatchApplied(effect.session, effect.sequence, Refusal[results] if isinstance(results, str) else results)

@@ -1,0 +1,344 @@
+"""The copy of the dict in an attached or connected process: it applies the log entries that the node sends.
+
+Rules:
+
+1. The copy applies the same entries as the node, in the same order, to the same kind of state machine. So it has the
+   same results, changes, locks and deadlines, without asking the node.
+2. The copy never returns to an older state. A restarted node, or another member, may be behind the copy. Until the
+   node has caught up, it sends nothing to the copy.
+3. The copy has its own session, leases and locks, which outlive the node's process. Unanswered writes are resent to
+   the next process that runs the node, and are applied only once.
+4. Readers wait until the copy has received its first state, and the link has decided to show it.
+
+The two kinds of process differ only in their link to the node: a `LocalLink` or a `NetworkLink`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+from threading import get_ident
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.client.link import NodeLink, ReportedCluster
+from replidict.errors import ReadTimeout, ReplidictError
+from replidict.fsm.outcomes import Session
+from replidict.fsm.size.total import size_of
+from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.values.codec import Codec
+from replidict.local_copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
+from replidict.local_copy.locks import holder_at
+from replidict.messages import copy_messages as msg
+from replidict.options import Options
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.threads import in_node_thread
+from replidict.status import LEAST_LAG, Status
+from replidict.transport.framing import WireError
+
+CHECK_INTERVAL = 0.05
+"""How often a thread that waits for the first state checks whether that is still worth it, in seconds."""
+
+
+class RemoteCopy(DictCopy):
+    """The copy of one attached or connected process. A forked child uses the same object, reset by
+    `restart_after_fork`."""
+
+    link: NodeLink
+    feature_level: ReportedCluster
+
+    def __init__(
+        self, codec: Codec, options: Options, wake: Callable[[], None], link: Callable[[StateMachine], NodeLink]
+    ) -> None:
+        """`link` creates the connection to the node for this copy's state machine."""
+        self._options = options
+        machine = StateMachine(codec, options.history_entries)
+        self._begin(machine, link(machine), wake)
+
+    def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        self.link = link
+        link.copy = self
+        self.feature_level = ReportedCluster(machine, link)
+        self.cluster_clock = self.feature_level
+        super().__init__(machine, link, self.feature_level, self._options, wake)
+        self._state: msg.StateHeader | None = None
+        self._rows: list[tuple[int, bytes, bytes, int]] = []
+        self.has_state = False
+        self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
+        self._reported_queued = 0
+        self.leases.renew_directly = link.renew
+        if link.era is not None:
+            self.proposals.era = link.era
+            self.leases.expect_twins(link.era)
+        self.withhold_copy()  # rule 4
+
+    def restart_after_fork(self, wake: Callable[[], None]) -> None:
+        """Start afresh in a forked child. Everything here belongs to the parent, and the fork may have happened in the
+        middle of a change to the copy."""
+        self.leases.abandon(OF_PARENT)
+        self.locks.abandon(OF_PARENT)
+        for waiter in list(self.history.waiters.opened):
+            waiter.closed = True
+        failure = self.failure
+        has_token = self.proposals.has_token
+        self._begin(self.machine, self.link.for_child(), wake)
+        self.proposals.has_token = has_token
+        if failure is not None:
+            self.fail_calls(failure)
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    @override
+    def is_loading(self) -> bool:
+        return not self.is_readable
+
+    @property
+    @override
+    def lacks_data(self) -> bool:
+        return self._loaded_at is None or self.machine.applied_index < self._loaded_at
+
+    @property
+    @override
+    def is_new(self) -> bool:
+        report = self.link.last_status
+        return report is not None and report.is_new
+
+    @override
+    def await_copy(self, seconds: float | None = None) -> None:
+        """A large dict may take longer than the dict's timeout. So without `seconds`, this keeps waiting while the
+        state is arriving."""
+        if seconds is None and not self.is_readable and not in_node_thread():
+            deadline = self.clock() + self.timeout
+            with self.awaiting_copy() as shown:
+                while not shown.wait(CHECK_INTERVAL):
+                    give_up_if_cancelled()
+                    has_arrived = self.has_state and not self.is_unconfirmed
+                    if has_arrived or (self.is_receiving_state and self.stuck is None):
+                        continue
+                    if self.clock() >= deadline or self.link.has_wrong_credentials:
+                        if self.request_fallback():
+                            break
+                        raise self.copy_timeout(self.timeout)
+        super().await_copy(seconds)
+
+    @override
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        if not self.link.accepted:
+            return self.link.unreachable(seconds)
+        if self.is_unconfirmed:
+            return super().copy_timeout(seconds)
+        return ReadTimeout(
+            f"the node has accepted this process, but its copy has not arrived within {seconds:.3g} s. If the node is "
+            "only busy, use a longer timeout. If it has restarted after a crash, it waits for a leader to confirm that "
+            f"its copy is current: check {self.needed}"
+        )
+
+    @property
+    def is_receiving_state(self) -> bool:
+        """Whether the node is in the middle of sending the whole state."""
+        return self._state is not None
+
+    @property
+    @override
+    def needed(self) -> str:
+        if self.link.accepted and self.link.last_status is not None:
+            return super().needed
+        return self.link.needed
+
+    @override
+    def slow_link(self) -> str | None:
+        link = self.link
+        if slowness := link.slowness():
+            return slowness
+        report = link.last_status
+        leader = link.leader
+        # Without a route, the report may be from the previous node.
+        if report is None or leader is None or link.route() is None or self.stuck:
+            return None
+        node = f"the node {link.address}"
+        behind = report.at - report.fresh_as_of
+        if not report.status.is_leader and (why := blame_link_to_leader(node, leader, behind, self._options)):
+            return why
+        if (lag := link.lag()) is None:
+            return None
+        return (
+            f"this process is {lag:.1f} s behind the cluster. The link to {node}, or from it to the leader, is slow or "
+            "loses packets, or that node is overloaded"
+        )
+
+    @override
+    def round_trips(self) -> dict[str, float]:
+        report = self.link.last_status
+        return report.round_trips if report is not None and self.link.accepted else {}
+
+    @override
+    def status(self) -> Status:
+        reported = self.link.known_status
+        machine = self.machine
+        changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
+        if not self.link.accepted or self.failure is not None:
+            changed |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
+        if self.failure is not None:
+            changed["role"] = "stopped"
+        if reported.archive_lag == 0 and machine.revision > reported.revision:
+            changed["archive_lag"] = LEAST_LAG  # the report is older than the last write
+        if self.is_readable:
+            changed |= {
+                "commit_index": max(reported.commit_index, machine.applied_index),
+                "applied_index": machine.applied_index,
+                "revision": machine.shown_revision,
+                "keys": len(machine.items),
+                "dict_bytes": size_of(machine),
+                "max_dict_bytes": machine.max_bytes,
+                "feature_level": machine.level,
+                "watchers": self.history.watchers,
+                "leases": len(machine.coordination.leases.open),
+                "locks": machine.coordination.locks.holders,
+                "waiting": machine.coordination.locks.waiters,
+                "expired": machine.coordination.expired,
+            }
+        return self._with_faults(self.link.own_status(replace(reported, **changed)))
+
+    # -- the copy's thread --------------------------------------------------------------------------------------------
+
+    @override
+    def step(self) -> None:
+        self.link.step()
+        self.step_end.stepping = get_ident()
+        try:
+            self._answer_calls()
+            if self.read_only is None:
+                self.locks.step()
+                self.leases.step()
+                self.proposals.step()
+            self.reads.step()
+            self.reads.ahead = self._hide_expired()
+            self.reads.release()
+            self.history.wake()
+            if (last_status := self.link.last_status) is not None:
+                self.statistics.sample(self.machine.revision, last_status.status.term, last_status.status.leader)
+        finally:
+            self.step_end.end()
+
+    def _hide_expired(self) -> bool:
+        """Hide the keys that the next entry will remove, as the node does. Returns whether any keys are hidden."""
+        last_status = self.link.last_status
+        machine = self.machine
+        return (
+            last_status is not None
+            and last_status.expired > 0
+            and last_status.status.applied_index == machine.applied_index
+            and machine.hide_expired(last_status.expired)
+        )
+
+    @override
+    def idle_until(self) -> float:
+        if self.read_only is not None:
+            return -inf if self._calls or self.reads.waiting else inf
+        if self.proposals.waiting or self.reads.waiting or self.leases.changed or self._calls:
+            return -inf
+        return min(self.link.due, self.reads.next_deadline(), self.leases.due)
+
+    @override
+    def is_due(self, due: float) -> bool:
+        return True
+
+    def subscription(self) -> msg.Subscribe | None:
+        """Return what a new node is to send instead of the log, or None to get the log."""
+        return None
+
+    def before_sending(self) -> None:
+        """Called before a command is sent to the node."""
+
+    def on_accepted(self) -> None:
+        """Called when a node has accepted this process."""
+        self.locks.holder = holder_at(self.link.address)
+
+    def on_disconnected(self) -> None:
+        """Drop the part of the state that has arrived so far."""
+        self._state = None
+        self._rows = []
+
+    def on_message(self, message: msg.ForCopy) -> None:
+        """Handle a message from the node. Raises `WireError` if it is out of order."""
+        match message:
+            case msg.Entries(first, commands):
+                self._apply(first, commands)
+            case msg.NodeStatus():
+                self.link.on_status(message)
+                self.proposals.out_of_memory = message.out_of_memory
+                self.proposals.largest_write = message.largest_write
+                if self._loaded_at is None:
+                    self._loaded_at = message.loaded_at
+                self._report()
+                self.proposals.waiting = True  # the route may have changed
+            case msg.StateHeader():
+                self._state = message
+                self._rows = []
+            case msg.Rows(rows, last):
+                self._rows += rows
+                if last:
+                    self._load()
+            case msg.Reply():
+                self.link.on_reply(message)
+            case msg.Renewed(sent, leases):
+                self.leases.on_renewed(leases, sent)
+
+    def _apply(self, first: int, commands: list[bytes]) -> None:
+        """Apply entries that the node has sent (rule 1)."""
+        machine = self.machine
+        if first != machine.applied_index + 1 or not self.has_state:
+            raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
+        for index, command in enumerate(commands, first):
+            outcome = machine.apply(index, command)
+            if outcome is not None:
+                self.on_outcome(outcome)
+        self.on_changes(machine.take_changes())
+        self.history.follow()
+
+    def _load(self) -> None:
+        state = self._state
+        machine = self.machine
+        if state is None or (self.has_state and state.index < machine.applied_index):
+            raise WireError("protocol", "a state that is older than this copy")
+        loaded = LoadedState(
+            self._rows,
+            ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in state.sessions),
+            index=state.index,
+            revision=state.revision,
+            next_position=state.next_position,
+            system_rows=state.kept.items(),
+            has_digest=False,  # only members compare their digests
+        )
+        machine.restore(loaded)
+        self.on_snapshot_installed()
+        self._report()  # the node keeps all log entries after this state until it gets this report
+        self.has_state = True
+        # Last, so that a caller who waits for the copy sees no gap.
+        self._state = None
+        self._rows = []
+
+    def _report(self) -> None:
+        """Tell the node about this process's watchers and writes, and what it has applied."""
+        times = self.statistics.times()
+        queued = self.proposals.queued
+        if times or queued or self._reported_queued or self.prefixes is None:  # the node knows the rest
+            self._reported_queued = queued
+            self.link.post(msg.Report(self.history.watchers, times, self.machine.applied_index, queued))
+
+    @override
+    def stop(self, failure: ReplidictError) -> None:
+        self.stuck = None
+        self.fail_calls(failure)
+        self.step_end.stepping = get_ident()
+        self._refuse_calls(failure)
+        # `leave` answers the pending read index requests, so call it before `reads.stop`, which discards them.
+        self.link.leave()
+        self.proposals.stop(failure)
+        self.reads.stop(failure)
+        self.history.waiters.wake_all()
+        self.leases.stop(str(failure))
+        self.step_end.end()

@@ -1,0 +1,136 @@
+"""The reads of a partial copy that need its node: queries, and the waits before linearizable reads of copied keys.
+
+Rules:
+
+1. The node gets the read index itself, and answers with an update that includes it. So every read is one round trip.
+2. If the connection is lost, unanswered reads are sent again, until their callers give up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.client.link import NodeLink
+from replidict.errors import ReplidictError
+from replidict.fsm.coordination import CoordinationState
+from replidict.local_copy.reads import QueryRead, Read, Reads
+from replidict.messages import copy_messages as msg
+from replidict.messages.effects import Answer, Page, Row
+from replidict.messages.failures import unpack
+from replidict.messages.queries import NOTHING_BUT_ORDER, encode_query
+
+IN_FLIGHT = 1000
+"""The maximum number of reads that the node has not answered yet."""
+
+RECENT_ROWS = 100
+"""How many values that were read are remembered for `DictCopy.last_read`."""
+
+RECENT_BYTES = 16 * 1024
+"""How large each of those values may be."""
+
+_BARRIER = encode_query(NOTHING_BUT_ORDER)
+
+
+class RemoteReads(Reads):
+    """The reads of one process. Any thread may call `submit`. Only the copy's thread may use the rest."""
+
+    def __init__(
+        self,
+        link: NodeLink,
+        coordination: CoordinationState,
+        wake: Callable[[], None],
+        next_number: Callable[[], int],
+        before_sending: Callable[[], None],
+    ) -> None:
+        super().__init__(link, coordination, wake)
+        self._link = link
+        self._next_number = next_number
+        self._before_sending = before_sending
+        self._sent: dict[int, Read] = {}
+        self.recent: dict[bytes, bytes] = {}
+        """Some values that were recently read, by their encoded keys. Any thread may look them up."""
+
+    @property
+    @override
+    def waiting(self) -> bool:
+        return bool(self.new) and self.is_served and len(self._sent) < IN_FLIGHT
+
+    @override
+    def next_deadline(self) -> float:
+        return inf
+
+    @override
+    def step(self) -> None:
+        while self.waiting:
+            if not (read := self.new.popleft()).abandoned:
+                self._send(read)
+        while self.new and self.new[0].abandoned:  # so that they don't pile up while there is no node
+            self.new.popleft()
+
+    def _send(self, read: Read) -> None:
+        if type(read) is not QueryRead:
+            query = _BARRIER
+            linearizable = True
+        elif read.query.level > self._link.node_level:
+            read.answer(self._link.node_too_old())
+            return
+        else:
+            query = read.encoded
+            linearizable = read.linearizable
+        number = self._next_number()
+        self._sent[number] = read
+        self._before_sending()
+        self._link.post(msg.AskQuery(number, query, linearizable))
+
+    def on_page(self, page: Page) -> None:
+        """Keep some rows of an answer."""
+        if isinstance(read := self._sent.get(page.number), QueryRead):
+            read.rows += page.rows
+
+    def on_answer(self, answer: Answer) -> None:
+        """Let a read continue."""
+        read = self._sent.pop(answer.number, None)
+        if isinstance(read, QueryRead):
+            read.result = replace(answer, rows=read.rows) if read.rows else answer
+            self._remember(read.result.rows[: RECENT_ROWS // 10])
+        if read is not None:
+            error = None if answer.error is None else unpack(*answer.error)
+            read.answer(error if isinstance(error, ReplidictError | None) else ReplidictError(str(error)))
+
+    def _remember(self, rows: list[Row]) -> None:
+        for row in rows:
+            self.recent.pop(row.key, None)
+            if 0 < len(row.value) <= RECENT_BYTES:
+                self.recent[row.key] = row.value
+            if len(self.recent) > RECENT_ROWS:
+                del self.recent[next(iter(self.recent))]
+
+    def take_abandoned(self) -> list[int]:
+        """Forget the reads whose callers have given up, and return their numbers."""
+        numbers = [number for number, read in self._sent.items() if read.abandoned]
+        for number in numbers:
+            del self._sent[number]
+        return numbers
+
+    def on_disconnected(self) -> None:
+        """Queue the unanswered reads again (rule 2)."""
+        sent = self._sent
+        self._sent = {}
+        self.is_served = False
+        for read in reversed(sent.values()):
+            if isinstance(read, QueryRead):
+                read.rows = []
+            self.new.appendleft(read)
+
+    @override
+    def become_read_only(self, error: ReplidictError) -> None:
+        """The node still answers plain reads, and refuses the others itself."""
+
+    @override
+    def stop(self, failure: ReplidictError) -> None:
+        self.on_disconnected()
+        super().stop(failure)

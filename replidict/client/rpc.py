@@ -1,0 +1,604 @@
+"""Connects to a node as a client: to send requests, to watch the dict with failover, or to join a cluster."""
+
+from __future__ import annotations
+
+import random
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
+
+from replidict import errors
+from replidict.errors import (
+    AccessDenied,
+    ClosedError,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplidictError,
+    SecurityError,
+)
+from replidict.fsm.values.codec import encode_key
+from replidict.messages import client_messages as msg
+from replidict.messages import copy_messages
+from replidict.messages.failures import unpack
+from replidict.messages.peer_messages import encode
+from replidict.options import MiB, Options
+from replidict.runtime.cancellation import interruptible
+from replidict.runtime.operating_system import sync, system_timeout
+from replidict.runtime.threads import CallInThread, clock
+from replidict.security import Security, is_loopback, split_address
+from replidict.storage.atomic_files import private
+from replidict.storage.disk_space import RESERVE, spare_reserve
+from replidict.transport import unix
+from replidict.transport.framing import WireError, frame
+from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession, error_class
+from replidict.transport.sockets import Target, closed_on_error, connected, look_up, numeric, reason
+
+# -- connection -------------------------------------------------------------------------------------------------------
+#
+# `Client`: a connection to one node.
+#
+# Rules:
+#
+# 1. No call waits forever. There is a deadline for connecting, and for each request that has a single answer. If the
+#    node sends nothing for `SILENCE` seconds, the client closes the connection. A node that is still working on a
+#    request sends pings.
+# 2. `NotCommitted` means that the write was certainly not applied. `OutcomeUnknown` means that it may have been.
+# 3. A connection that fails is closed. Every later request on it raises an error that contains the reason.
+
+
+SILENCE = 10.0
+"""After this many seconds without any message, the connection counts as lost."""
+
+GRACE = 2.0
+"""How much longer than the request's timeout to wait for an answer, in seconds."""
+
+READ_BYTES = 256 * 1024
+"""How many bytes are read from the socket at once."""
+
+MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_frame_bytes
+"""Large enough for any answer, regardless of the node's `Options`."""
+
+Result = TypeVar("Result", covariant=True)
+Fields = ParamSpec("Fields")
+
+
+class Asks(Protocol[Result]):
+    """A request, as far as the type of its answer is concerned."""
+
+    @property
+    def answer(self) -> type[Result]:
+        """The type of the answer."""
+
+
+class UnreachableError(ReplidictError):
+    """The node can't be reached, or the connection was lost before the node answered."""
+
+
+class _BehindError(UnreachableError):
+    """The node can't tell yet whether it accepts the client's token."""
+
+
+class Client:
+    """A connection to one node, as a context manager. Only one thread may use it at a time.
+
+    `request` and `stream` take the type of a request and its fields, and fill in the id and the timeout:
+
+        client.request(GetRequest, key, linearizable=True).value
+    """
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        security: Security,
+        timeout: float = 10.0,
+        any_name: bool = False,
+        at: Target | Path | None = None,
+    ) -> None:
+        """Connect to a node within `timeout` seconds. Requests have the same timeout, unless it is changed.
+
+        If the host name has several IP addresses, they are tried in order. Use `security_for` to create `security`, as
+        nodes do. Raises `UnreachableError` if the node can't be reached, `SecurityError` if credentials are missing or
+        wrong, or another `ReplidictError` if the address is invalid or no compatible node answers.
+
+        With `any_name`, the node's certificate must be for the address that the node claims, instead of `address`.
+        With `at`, only that one of the name's IP addresses is tried. It may also be the directory of a shared node.
+        """
+        self.address = address
+        self.timeout = timeout
+        if security.loopback_only and not is_loopback(split_address(address)[0]):
+            raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
+        self.cluster_id = ""
+        """The id of the node's cluster. Empty if the node is not a member of one yet."""
+        self.node_address = ""
+        """The address that the node claims."""
+        self.node_id = ""
+        """The id of the node."""
+        self.level = 0
+        """The node's feature level."""
+        self.wrote = False
+        """Whether this client may have sent a `WriteRequest`. It is set just before the first byte is sent."""
+        self.meanwhile: Callable[[], object] = lambda: None
+        """Called before each wait for an answer. A node that is working on a request sends pings, which end a wait."""
+        self.warn: Callable[[str], object] = lambda text: None
+        """Called with the node's warning about a listing or a watch."""
+        self._security = security
+        self._any_name = any_name
+        self._closed: ReplidictError | None = None
+        self._ids = 0
+        self._answers: deque[msg.Answer] = deque()
+        deadline = clock() + timeout
+        failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
+        targets: Sequence[Target | Path] = _targets(address, *split_address(address), deadline) if at is None else [at]
+        for tried, target in enumerate(targets):
+            now = clock()
+            try:
+                # leave time for the other addresses if this one does not answer
+                self._connect_patiently(target, now + (deadline - now) / (len(targets) - tried))
+                self._target = target
+                return
+            except ReplidictError as error:
+                if isinstance(failed, UnreachableError):  # prefer the error of an address that answered
+                    failed = error
+        raise failed
+
+    def _connect_patiently(self, target: Target | Path, deadline: float) -> None:
+        """Connect, and try again while the node may merely lag behind the creation of this client's token."""
+        behind: _BehindError | None = None
+        while True:
+            try:
+                return self._connect(target, deadline)
+            except _BehindError as error:  # the node has waited before it sent this, so no pause is needed
+                behind = error
+            except UnreachableError as error:
+                if behind is None or not isinstance(error.__cause__, TimeoutError):
+                    raise
+                raise behind from None
+
+    def _connect(self, target: Target | Path, deadline: float) -> None:
+        with ExitStack() as if_it_fails:
+            try:
+                self._socket = if_it_fails.enter_context(
+                    _call_locally(target, deadline) if isinstance(target, Path) else _call(target, deadline)
+                )
+                self._session = WireSession(
+                    NodeIdentity("", "", ""),
+                    self._security,
+                    called=self.address,
+                    max_frame_bytes=MAX_FRAME_BYTES,
+                    any_name=self._any_name,
+                )
+                self._session.start()
+                self._flush(deadline)
+                while self._session.state is not SessionState.OPEN:
+                    self._receive(deadline)
+                    self._flush(deadline)
+            except WireError as error:
+                text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
+                raise (_BehindError if error.code == "behind" else error_class(error))(text) from error
+            except OSError as error:
+                late = isinstance(error, TimeoutError)
+                why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
+                raise UnreachableError(
+                    f"no connection to {self.address}: {why}: check the address, and that a node is running there"
+                ) from error
+            if_it_fails.pop_all()
+        assert self._session.peer is not None
+        hello = self._session.peer
+        self.cluster_id = hello.cluster_id
+        self.node_id = hello.node_id
+        self.level = hello.release.level
+        self.node_address = hello.address
+
+    def request(
+        self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
+    ) -> Result:
+        """Send a request, and return the answer. Raises the error that the node reports."""
+        request = self._send(kind, *args, **kwargs)
+        reply = self._next(request, clock() + request.timeout + GRACE)
+        assert isinstance(reply, request.answer)
+        return cast(Result, reply)
+
+    def stream(
+        self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
+    ) -> Iterator[Result]:
+        """Send a request that has several answers, and yield them. Closing the generator early closes the client.
+
+        The node must begin to answer within the client's timeout.
+        """
+        request = self._send(kind, *args, **kwargs)
+        try:
+            while True:
+                reply = self._next(request, inf)
+                if isinstance(reply, msg.DoneAnswer | msg.EventsAnswer) and reply.warning:
+                    self.warn(reply.warning)
+                if isinstance(reply, msg.DoneAnswer):
+                    return
+                assert isinstance(reply, request.answer)
+                yield cast(Result, reply)
+        except GeneratorExit:
+            self.close()
+
+    def is_current(self, seconds: float) -> bool:
+        """Whether the node completes a linearizable read in this time. One that is cut off or far behind doesn't. This
+        uses a connection of its own, so that it neither waits behind other answers nor disturbs them."""
+        try:
+            with Client(self.address, security=self._security, timeout=seconds, at=self._target) as client:
+                if self.has_token:  # it may be unable to read any key
+                    list(client.stream(msg.ListKeysRequest, "", None, 0, linearizable=True))
+                else:
+                    client.request(msg.GetRequest, encode_key(""), linearizable=True)
+        except ReplidictError as error:
+            return not isinstance(error, ReadTimeout | UnreachableError)
+        return True
+
+    def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
+        """Receive a backup into a new file, and sync it. `show` is called with the progress, from 0 to 1."""
+        with open(file, "xb", opener=private) as opened:
+            for piece in self.stream(msg.BackupRequest):
+                # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
+                spare_reserve(file.parent, piece.total_bytes - opened.tell() + RESERVE)
+                opened.write(piece.data)
+                show(opened.tell() / piece.total_bytes)
+        sync(file)
+
+    @property
+    def has_token(self) -> bool:
+        """Whether an access token limits what this client may do."""
+        return self._security.token is not None
+
+    @property
+    def lost(self) -> bool:
+        """Whether the connection is closed."""
+        return self._closed is not None
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        self._end(ClosedError(f"this client of {self.address} is closed"))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _end(self, reason: ReplidictError) -> None:
+        if self._closed is None:
+            self._closed = reason
+            self._socket.close()
+
+    def _send(self, kind: Callable[..., Any], /, *args: object, **kwargs: object) -> msg.Request:
+        if self._closed is not None:
+            errors.raise_copy(self._closed)
+        self._ids += 1
+        request: msg.Request = kind(self._ids, min(max(self.timeout, 0.0), msg.TIMEOUT_MAX), *args, **kwargs)
+        if request.since > self.level:
+            assert self._session.peer is not None
+            raise ReplidictError(
+                f"{self.address} runs replidict {self._session.peer.release.version}, which can't do this, so nothing "
+                "was done: upgrade it, or ask a node with a newer release"
+            )
+        self._check_connected(request)
+        framed = self._session.encrypt(frame(encode(request)))
+        self.wrote = self.wrote or isinstance(request, msg.WriteRequest)
+        try:
+            self._socket.settimeout(request.timeout + GRACE)
+            self._socket.sendall(framed)
+        except OSError as error:  # the request has no effect, because the node ignores an incomplete frame
+            self._give_up(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
+        except BaseException:
+            self.close()
+            raise
+        return request
+
+    def _check_connected(self, request: msg.Request) -> None:
+        """Raise an error if the node has closed the connection, for instance because it has stopped or this client was
+        idle. If the node has sent a reason, the error contains it."""
+        try:
+            while True:
+                self._receive(None)
+        except BlockingIOError:
+            pass
+        except (OSError, WireError) as error:
+            if not self._answers:
+                self._give_up(request, f"lost before this was asked: {reason(error)}", NotCommitted)
+        if self._answers:
+            self._next(request, 0.0)
+
+    def _next(self, request: msg.Request, deadline: float) -> msg.Answer:
+        """Return the next answer to a request, or raise the error that it reports."""
+        while not self._answers:
+            self.meanwhile()
+            try:
+                self._receive(min(deadline, clock() + SILENCE))
+            except TimeoutError:
+                self._give_up(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
+            except (OSError, WireError) as error:
+                if not self._answers:
+                    self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
+        reply = self._answers.popleft()
+        if isinstance(reply, msg.FailedAnswer):
+            failure = unpack(reply.error, reply.text, reply.numbers)
+            if not reply.id:  # the node is disconnecting this client, and has not accepted the request
+                if not isinstance(failure, AccessDenied):
+                    self._give_up(request, reply.text, NotCommitted)
+                self._end(failure)
+            raise failure
+        assert reply.id == request.id
+        return reply
+
+    def _give_up(
+        self,
+        request: msg.Request,
+        why: str,
+        of_writes: type[NotCommitted | OutcomeUnknown],
+        of_reads: type[ReplidictError] = UnreachableError,
+    ) -> NoReturn:
+        """Close the connection after an unanswered request. Raises `of_writes` for a write, and `of_reads` for any
+        other request."""
+        self._end(UnreachableError(f"lost the connection to {self.address}: {why}"))
+        if not isinstance(request, msg.WriteRequest):
+            raise of_reads(f"no answer from {self.address}: {why}")
+        means = "may or may not be done" if of_writes is OutcomeUnknown else "is not done"
+        raise of_writes(f"no answer from {self.address}: {why}. What was asked {means}")
+
+    # -- the socket ---------------------------------------------------------------------------------------------------
+
+    def _receive(self, deadline: float | None) -> None:
+        """Read from the socket once.
+
+        Blocks until `deadline`; with None, it doesn't block. Raises `OSError` on timeout or connection loss, and
+        `WireError` if the node sent an error or invalid data.
+        """
+        self._socket.settimeout(0 if deadline is None else _left(deadline))
+        with interruptible(self._socket):
+            data = self._socket.recv(READ_BYTES)
+        if not data:
+            raise ConnectionResetError("the other side closed it")
+        try:
+            for event in self._session.receive(data):
+                if event is not OPENED:
+                    self._answers.append(event)  # type: ignore[arg-type]  # a client only gets answers
+        except WireError:
+            self._flush(clock() + GRACE)  # the session may have queued an error message for the node
+            raise
+
+    def _flush(self, deadline: float) -> None:
+        """Send what the session has queued, such as parts of the handshake."""
+        if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
+            self._socket.settimeout(_left(deadline))
+            self._socket.sendall(out)
+
+
+def _call(target: Target, deadline: float) -> socket.socket:
+    with closed_on_error(socket.socket(target[0], socket.SOCK_STREAM)) as sock:
+        sock.settimeout(_left(deadline))
+        with interruptible(sock):
+            sock.connect(target[1])
+        connected(sock)  # raises if this socket is connected to itself
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
+
+
+def _call_locally(directory: Path, deadline: float) -> socket.socket:
+    with closed_on_error(unix.call(directory)) as sock:
+        if not unix.ask(sock, copy_messages.encode(copy_messages.BecomeClient()), _left(deadline)):
+            raise UnreachableError(
+                f"the node of {directory} has closed the connection. If it runs a release before 0.7.0, stop all "
+                "programs that share it, then start them with this one"
+            )
+    return sock
+
+
+def _left(deadline: float) -> float:
+    """Return the seconds left until a deadline. Raises `TimeoutError` if it has passed."""
+    left = deadline - clock()
+    if left <= 0:
+        raise TimeoutError
+    return system_timeout(left)
+
+
+def _targets(address: str, host: str, port: int, deadline: float) -> list[Target]:
+    try:
+        return numeric(host, port) or CallInThread(partial(look_up, host, port), "replidict-lookup").result(
+            max(deadline - clock(), 0.0)
+        )
+    except TimeoutError:
+        raise UnreachableError(
+            f"no connection to {address}: the name {host!r} could not be looked up in time"
+        ) from None
+    except ReplidictError as error:
+        raise UnreachableError(f"no connection to {address}: {error}") from error
+
+
+# -- choosing a node --------------------------------------------------------------------------------------------------
+
+
+CURRENT_WITHIN = 1.0
+"""How long a node may take to show that it is current, in seconds."""
+
+
+def first_current(addresses: list[str], security: Security, timeout: float) -> Client:
+    """Return a client of the first node that is current or, if there is none, of the first that answers. The machines
+    behind these addresses are tried in order, for about `timeout` seconds in total. Raises the errors of `Client`."""
+    deadline = clock() + timeout
+    failed: list[ReplidictError] = []
+    hosts = _hosts(addresses, timeout / len(addresses), failed)
+    fallback: Client | None = None
+    for tried, (address, target) in enumerate(hosts):
+        left = max(deadline - clock(), 0.0) / (len(hosts) - tried)  # leave time for the others
+        try:
+            client = Client(address, security=security, timeout=left if len(hosts) > 1 else timeout, at=target)
+        except ReplidictError as error:
+            failed.append(error)
+            continue
+        client.timeout = timeout
+        if (fallback is None and tried == len(hosts) - 1) or client.is_current(min(CURRENT_WITHIN, left)):
+            if fallback is not None:
+                fallback.close()
+            return client
+        if fallback is None:
+            fallback = client
+        else:
+            client.close()
+    if fallback is not None:
+        return fallback
+    answered = (error for error in failed if not isinstance(error, UnreachableError))
+    raise next(answered, UnreachableError("; ".join(dict.fromkeys(map(str, failed)))))
+
+
+def _hosts(addresses: list[str], seconds: float, failed: list[ReplidictError]) -> list[tuple[str, Target | None]]:
+    """Return the machines behind these addresses. Each lookup may take `seconds`, and adds any error to `failed`."""
+    hosts: list[tuple[str, Target | None]] = []
+    for address in addresses:
+        host, port = split_address(address)
+        try:
+            targets = [None] if numeric(host, port) else _targets(address, host, port, clock() + seconds)
+        except UnreachableError as error:
+            failed.append(error)
+        else:
+            hosts += [(address, target) for target in targets]
+    return hosts
+
+
+# -- watch failover ---------------------------------------------------------------------------------------------------
+#
+# Watches a cluster as a client, and switches to another node when the connection is lost, or when its
+# node is not current and another one is.
+
+
+CHECK_EVERY = 3.0
+"""How often a watch checks that its node is current, in seconds."""
+
+PAUSE = 0.2
+"""How long to wait before trying all nodes again if none could be reached, in seconds."""
+
+
+class Seen(NamedTuple):
+    """The changes that one command made. If `events` is empty, this only says that the watch has reached `revision`."""
+
+    revision: int
+    events: list[msg.EncodedEvent]
+
+
+def follow(
+    connect: Callable[..., Client],
+    *,
+    key: bytes | None,
+    prefix: str | None,
+    after: int | None,
+    moved: Callable[[str, str], object],
+    addresses: Sequence[str] = (),
+) -> Iterator[Seen]:
+    """Watch for changes, and yield them as they happen. The first `Seen` has no events, only the revision at which the
+    watch begins.
+
+    `connect()` returns a client for the first node, and `connect(address)` one for another node. If the connection is
+    lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
+    is called with the reason and the new address. The same happens if the node is cut off or far behind. The
+    `addresses` that the user has given are tried as well as those that the members report.
+
+    Raises `HistoryLost` if the node no longer has the next changes. If reconnecting fails, raises `SecurityError` if
+    any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
+    error is raised.
+    """
+    client = connect()
+    given = client.address
+    cluster_id = client.cluster_id
+    members: list[str] = []
+    check_at = clock() + CHECK_EVERY
+
+    def connect_to(address: str) -> Client:
+        found = connect(address)
+        if address != given and found.cluster_id != cluster_id:  # a learned address may mean another machine here
+            found.close()
+            raise UnreachableError(f"{address} belongs to another cluster")
+        return found
+
+    def candidates() -> list[str]:
+        return [each for each in dict.fromkeys([*addresses, *members]) if each != client.address]
+
+    def check() -> None:
+        nonlocal check_at
+        if clock() >= check_at and (nodes := candidates()):
+            if not client.is_current(2 * CURRENT_WITHIN) and (better := _current_one(connect_to, nodes)):
+                raise _BetterNode(better)
+            check_at = clock() + CHECK_EVERY
+
+    while True:
+        with client:
+            try:
+                members = _others(client, members)
+                some: list[msg.EncodedEvent] = []
+                client.meanwhile = check
+                for part in client.stream(msg.WatchRequest, key, prefix, after):
+                    some += part.events
+                    if part.last:
+                        after = part.revision
+                        yield Seen(after, some)
+                        some = []
+            except _BetterNode as found:
+                why = f"{client.address} is cut off from its cluster, or far behind it"
+                following = found.client
+            except ReplidictError as error:
+                if not client.lost or isinstance(error, AccessDenied):
+                    raise
+                nodes = list(dict.fromkeys([*candidates(), client.address, given]))
+                why = str(error)
+                following = _reconnect(connect_to, nodes, client.timeout, error)
+        client = following
+        check_at = clock() + CHECK_EVERY
+        moved(why, client.address)
+
+
+class _BetterNode(Exception):
+    """Ends the watch on one node, because another is current."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+
+
+def _current_one(connect: Callable[[str], Client], nodes: list[str]) -> Client | None:
+    for node in nodes:
+        with suppress(ReplidictError):
+            if (client := connect(node)).is_current(CURRENT_WITHIN):
+                return client
+            client.close()
+    return None
+
+
+def _others(client: Client, known: list[str]) -> list[str]:
+    """Return the addresses of all other members in random order, or `known` if the node can't list them now."""
+    try:
+        found = client.request(msg.GetMembersRequest).members
+    except ReplidictError:
+        if client.lost:
+            raise
+        return known
+    own = client.address, client.node_address
+    others = [member.address for member in found if ":" in member.address and member.address not in own]
+    return random.sample(others, len(others))
+
+
+def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
+    deadline = clock() + timeout
+    kind: type[ReplidictError] = UnreachableError
+    while True:
+        for node in nodes:
+            try:
+                return connect(node)
+            except SecurityError as error:
+                kind = type(error)
+                why = error
+            except ReplidictError:
+                continue
+        if clock() >= deadline:
+            raise kind(f"no member can be reached within {timeout:g} s, of {', '.join(nodes)}; {why}")
+        time.sleep(PAUSE)

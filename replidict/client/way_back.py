@@ -1,0 +1,152 @@
+"""Leads a connected process back to an address that it was given. This module has no sockets or clock of its own.
+
+Rules:
+
+1. While the process uses a host that it has only learned of, it puts one given host after another on trial. It skips
+   those that it avoids (see `node_search`).
+2. A trial is a connection of its own, as of a process without a copy. So the node checks the cluster, the credentials
+   and its capacity. It passes if it has a leader, is current, and answers promptly for `TRIAL` seconds.
+3. The process leaves its node only once a second connection to that host is open, so that its calls hardly wait. Its
+   copy must also have reached the node's index of the trial, because the node's history may begin there.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+from replidict.client.link import decoded
+from replidict.client.node_health import NodeHealth
+from replidict.client.node_judge import PROMPT
+from replidict.client.node_search import ATTEMPT_TIMEOUT, DialedConnection, Dialer, Host, NodeSearch
+from replidict.errors import ReplidictError
+from replidict.messages import copy_messages as msg
+from replidict.transport.framing import WireError
+
+TRIAL = 3.0  # seconds
+BETWEEN_TRIALS = 4.0, 8.0  # seconds, at random, so that the processes don't all come at once
+
+LONGEST_TRIAL = TRIAL + 2 * ATTEMPT_TIMEOUT
+"""A trial that has not led to a move within this many seconds is given up."""
+
+
+class _Trial:
+    """Finds out whether one host is healthy (rule 2)."""
+
+    def __init__(self, host: Host, dialer: Dialer, clock: Callable[[], float]) -> None:
+        """Raises `ReplidictError` if the attempt to connect fails at once."""
+        self.host = host
+        self.connection = dialer.dial(host.address, host.target, self._on_message)
+        self.passed_at: int | None = None
+        """The index that the node had applied when it passed, or None."""
+        self._clock = clock
+        self._began_at = clock()
+        self._health = NodeHealth()
+        self._is_introduced = False
+        self._asked_at: float | None = None  # when the message was sent whose pong is awaited
+        self._led_since = inf
+
+    def step(self, hello: Callable[[], msg.Connect], now: float) -> None:
+        """Send the next message. Raises `ReplidictError` if the host has failed."""
+        if now >= self._began_at + LONGEST_TRIAL:
+            raise ReplidictError("the trial has taken too long")
+        if self._asked_at is not None and now > self._asked_at + PROMPT:
+            raise ReplidictError("it is slow")
+        if not self.connection.is_open():
+            if now >= self._began_at + ATTEMPT_TIMEOUT:
+                raise ReplidictError("it doesn't answer")
+        elif self._asked_at is None:
+            self._asked_at = now
+            self.connection.send(msg.encode(msg.Ping(now) if self._is_introduced else hello()))
+            self._is_introduced = True
+
+    def _on_message(self, body: bytearray) -> None:
+        match message := decoded(msg.decode_to_connected, body):
+            case msg.AttachRefused(why) | msg.TokenEnded(why):
+                raise WireError("refused", why)
+            case msg.NodeStatus(route=None):
+                raise WireError("closed", "it has no leader")
+            case msg.NodeStatus():
+                self._led_since = min(self._led_since, self._clock())
+            case msg.Reply():
+                self._health.on_read_index(message.index)
+            case msg.Pong():
+                self._on_pong(message)
+
+    def _on_pong(self, pong: msg.Pong) -> None:
+        now = self._clock()
+        health = self._health
+        health.on_pong(pong, pong.echo, now)
+        self._asked_at = None
+        if now - pong.echo > PROMPT or health.lag > PROMPT:
+            raise WireError("closed", "it is slow or behind")
+        if health.needs_read_index:
+            self.connection.send(msg.encode(msg.AskIndex(0)))
+        if self.passed_at is None and health.is_current and now >= self._led_since + TRIAL:
+            self.passed_at = pong.applied
+
+
+class WayBack:
+    """The trials of one process. Only the copy's thread may use it."""
+
+    def __init__(
+        self,
+        search: NodeSearch,
+        dialer: Dialer,
+        clock: Callable[[], float],
+        rng: random.Random,
+        on_message: Callable[[bytearray], None],
+    ) -> None:
+        """`on_message` handles the messages of the connection that `step` returns."""
+        self._search = search
+        self._dialer = dialer
+        self._clock = clock
+        self._pause = partial(rng.uniform, *BETWEEN_TRIALS)
+        self._on_message = on_message
+        self._trial: _Trial | None = None
+        self._next_trial_at: float | None = None
+        self._connection: DialedConnection | None = None  # the second one (rule 3)
+
+    def step(
+        self, hello: Callable[[], msg.Connect], applied: int, *, may_move: bool
+    ) -> tuple[Host, DialedConnection] | None:
+        """Go on with the trials, and return an open connection once the process should move. Call this with each ping
+        to a host that was not given. `hello` introduces a trial, and `applied` is the index of the process's copy."""
+        try:
+            if (trial := self._trial or self._begin_trial()) is None:
+                return None
+            trial.step(hello, self._clock())
+            if trial.passed_at is None:
+                return None
+            host = trial.host
+            connection = self._connection or self._dialer.dial(host.address, host.target, self._on_message)
+            self._connection = connection
+            if connection.is_open() and may_move and applied >= trial.passed_at:
+                self._connection = None
+                self.close()
+                return host, connection
+        except ReplidictError:  # the process has a node, so it only has to try again later
+            self.close()
+        return None
+
+    def _begin_trial(self) -> _Trial | None:
+        now = self._clock()
+        if self._next_trial_at is None:
+            self._next_trial_at = now + self._pause()
+        if now >= self._next_trial_at:
+            self._next_trial_at = None
+            if (host := self._search.choose_for_trial(now)) is not None:
+                self._trial = _Trial(host, self._dialer, self._clock)
+        return self._trial
+
+    def close(self) -> None:
+        """End the trial, if there is one. The next begins after a pause."""
+        if self._trial is not None:
+            self._trial.connection.close()
+        if self._connection is not None:
+            self._connection.close()
+        self._trial = None
+        self._connection = None
+        self._next_trial_at = None

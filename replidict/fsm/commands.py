@@ -1,0 +1,1368 @@
+"""The commands that the log can contain, and the results of applying them.
+
+Rules:
+
+1. A command describes a change completely. Its keys and values are already encoded.
+2. Tags are never reused. Fields are only added at the end, with a default, so that old logs stay readable.
+3. `decode` raises `ValueError` for commands of later releases. Any other error, such as `MemoryError`, is a problem
+   with this machine, not with the command.
+4. Each operation declares its feature level and its traits. Once a level is released, its commands and operations
+   never change: see `tests/compat/test_released_commands.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+
+import msgspec
+from typing_extensions import override
+
+from replidict.errors import StorageError
+from replidict.fsm.access import touches
+from replidict.fsm.access.rights import Touch
+from replidict.fsm.access.traits import Traits
+from replidict.fsm.access.work import BATCH_WORK, PLAIN_WORK, SCAN_WORK, count_keys, work_of
+from replidict.fsm.autopilot_state import AutopilotState
+from replidict.fsm.key_range import KeyRange
+from replidict.runtime.long_work import paced
+
+
+class _Operation(msgspec.Struct, frozen=True, array_like=True):
+    """An atomic change to the state."""
+
+    level: ClassVar[int]
+    """The feature level that the cluster must have reached before this operation is proposed."""
+
+    traits: ClassVar[Traits]
+    """What the operation touches, opens and costs. Each subclass has a record of its own."""
+
+    def needed_level(self) -> int:
+        """Return the highest `level` of this operation and of the operations that it contains."""
+        return self.level
+
+    def needs_time(self) -> bool:
+        """Whether the effect depends on the clock, so that the leader must append a `Tick` first."""
+        return False
+
+    def stored_values(self) -> Sequence[bytes]:
+        """Return the encoded values that this operation may store, in the order in which they are encoded. If there are
+        any, the operation is refused while the disk is full."""
+        return ()
+
+    def named_keys(self) -> Sequence[bytes]:
+        """Return the encoded keys that this operation reads or writes by name."""
+        return ()
+
+
+class _KeyOperation(_Operation, frozen=True):
+    """An operation on one key."""
+
+    key: bytes
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return (self.key,)
+
+
+class _Wrapper(_Operation, frozen=True):
+    """An operation that performs another one. A subclass declares the field `operation`."""
+
+    if TYPE_CHECKING:  # a field here would come first in the encoding
+
+        @property
+        def operation(self) -> Part: ...
+
+    @override
+    def needed_level(self) -> int:
+        return max(self.level, self.operation.needed_level())
+
+    @override
+    def needs_time(self) -> bool:
+        return self.operation.needs_time()
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return self.operation.named_keys()
+
+
+def _value(op: Any) -> Sequence[bytes]:
+    return (op.value,)
+
+
+class Put(_KeyOperation, frozen=True, tag=1):
+    """Store a value. Returns the revision."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="set {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
+    value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class Add(_KeyOperation, frozen=True, tag=2):
+    """Store a value if the key is absent. Returns whether it was stored."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="add {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
+    value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class SetDefault(_KeyOperation, frozen=True, tag=3):
+    """Store a value if the key is absent. Returns the value that the key has afterwards."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(
+        words="setdefault {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value
+    )
+    value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class Delete(_KeyOperation, frozen=True, tag=4):
+    """Remove a key. Returns whether it was present."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="delete {key}", touches=touches.key, uses=(), opens=(), is_write=True)
+
+
+class Pop(_KeyOperation, frozen=True, tag=5):
+    """Remove a key. Returns its value, or None if it was absent."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="pop {key}", touches=touches.key, uses=(), opens=(), is_write=True)
+
+
+class PopItem(_Operation, frozen=True, tag=6):
+    """Remove the key that was inserted last. Returns [key, value], or None if the map is empty."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="popitem", touches=touches.whole_dict, uses=(), opens=(), is_write=True)
+
+
+class Update(_Operation, frozen=True, tag=7):
+    """Store many values as one change. Returns the revision that they all get."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(
+        words="update {items}",
+        touches=touches.named_keys,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=lambda op: op.stored_values(),
+    )
+    items: list[tuple[bytes, bytes]]
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return [value for _, value in self.items]
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return [key for key, _ in self.items]
+
+
+class Clear(_Operation, frozen=True, tag=8):
+    """Remove everything. Returns how many keys there were."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(words="clear", touches=touches.whole_dict, uses=(), opens=(), is_write=True)
+
+
+class CompareAndSet(_KeyOperation, frozen=True, tag=9):
+    """Store a value if the current one equals `expected` (the decoded values are compared with `==`). Returns whether
+    it was stored."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(
+        words="compare_and_set {key} from {expected} = {value}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("value", "expected"),
+        work=BATCH_WORK // 32,
+    )
+    expected: bytes
+    value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class Replace(_KeyOperation, frozen=True, tag=10):
+    """Store a value if the current one has this revision. Returns whether it was stored."""
+
+    level: ClassVar[int] = 1
+    traits = Traits(
+        words="replace {key} = {value} if at revision {revision}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=_value,
+    )
+    value: bytes
+    revision: int
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class Remove(_KeyOperation, frozen=True, tag=40):
+    """Remove a key if its value has this revision. With `last`, it must also be the key that was inserted last.
+
+    Returns True if the key was removed, False if a condition was not met, or None if there was nothing to remove.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="pop {key} if at revision {revision}",
+        touches=lambda op: touches.whole_dict(op) if op.last else touches.key(op),
+        uses=(),
+        opens=(),
+        is_write=True,
+    )
+    revision: int
+    last: bool = False
+
+
+class Take(_Operation, frozen=True, tag=41):
+    """Remove a key or, if `key` is None, the key that was inserted last. The key is not removed if its value might not
+    be decodable on every machine (see `codec.is_portable`).
+
+    Returns [key, value] if the key was removed, False if it was kept, or None if there was nothing to remove.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="pop {key}",
+        touches=lambda op: touches.whole_dict(op) if op.key is None else touches.key(op),
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=BATCH_WORK // 100,
+    )
+    key: bytes | None = None
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return () if self.key is None else (self.key,)
+
+
+class DeletePrefix(_Operation, frozen=True, tag=42):
+    """Remove all str keys that begin with a prefix, as one change. Returns how many there were."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="clear {prefix}",
+        touches=lambda op: [Touch("prefix", op.prefix)],
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=SCAN_WORK,
+    )
+    prefix: str
+
+
+class Increment(_KeyOperation, frozen=True, tag=31):
+    """Add `by` to the value of a key, or to `default` if the key is absent.
+
+    Returns the new value, None if the two values can't be added, or False if their sum can't be stored. `by` and
+    `default` are encoded with the built-in codec.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="increment {key} by {by}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
+    by: bytes
+    default: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (b"",)  # a placeholder for the sum, which is not known yet
+
+
+class IncrementExpiring(Increment, frozen=True, tag=43):
+    """An `Increment` that makes a new key expire after `ttl_ms` milliseconds. A key that already exists keeps its
+    expiry."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="increment {key} by {by}, for {ttl_ms} if new",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
+    ttl_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class Rewrite(_KeyOperation, frozen=True, tag=32):
+    """Store a value within a transaction, and keep the key's expiry."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="rewrite {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value
+    )
+    value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class Append(_Operation, frozen=True, tag=44):
+    """Append a value to a stream, and return the new entry's number. If the stream then has more than `keep` entries,
+    the oldest ones are removed."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="append to {prefix} {value}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
+    prefix: str
+    value: bytes
+    keep: int | None
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class PutJob(_Operation, frozen=True, tag=45):
+    """Add a job to a queue, and return the job's number. Jobs with a lower `priority` come first. The job becomes
+    available after `rest_ms` milliseconds."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="put into {prefix} {value}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
+    prefix: str
+    value: bytes
+    priority: int
+    rest_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.rest_ms > 0
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
+
+
+class PutUniqueJob(PutJob, frozen=True, tag=50):
+    """A `PutJob` that adds nothing if the queue has a job with the name `unique` that has not failed. It then returns
+    the number of that job."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="put into {prefix} {value} as {unique}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=True,
+        values=_value,
+    )
+    unique: str
+
+
+class TakeJob(_Operation, frozen=True, tag=46):
+    """Request the first free job of a queue. `request` is a random id chosen by the requesting process. Unlike
+    `Acquire`, this does not renew the lease, so that taking a job needs no `Tick`.
+
+    Returns True if the request got a job. Otherwise returns None if the request was queued, or False if `wait` is
+    False.
+    """
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="take a job of {prefix} for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
+    prefix: str
+    request: int
+    lease: int
+    wait: bool
+
+    def is_limited(self) -> bool:
+        """Whether a job that the request has to wait for is only reserved, until `StartJob`."""
+        return False
+
+
+class TakeLimitedJob(TakeJob, frozen=True, tag=51):
+    """A `TakeJob` of a worker with limits, as in `StartJob`. If the request has to wait, the job that it gets later is
+    only reserved, and the worker must send `StartJob`."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="take a job of {prefix} with limits for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
+    max_attempts: int
+    limit_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.limit_ms > 0
+
+    @override
+    def is_limited(self) -> bool:
+        return True
+
+
+class TakeJobAs(TakeLimitedJob, frozen=True, tag=94):
+    """A `TakeJob` of a worker that has sent `PassJob` before, with the same random id `worker`. It may have limits."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="take a job of {prefix} as worker {worker} for request {request}",
+        touches=touches.entries,
+        uses=("request", "lease"),
+        opens=("request", "series"),
+        is_write=False,
+    )
+    worker: int
+
+    @override
+    def is_limited(self) -> bool:
+        return bool(self.max_attempts or self.limit_ms)
+
+
+class StartJob(_Operation, frozen=True, tag=52):
+    """Begin the attempt at the job that is reserved for this request. Returns whether there is such a job.
+
+    The attempt ends after `limit_ms` milliseconds at the latest. If it does not succeed, and the job has had
+    `max_attempts` attempts, the job has failed. For both, 0 means no limit.
+    """
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="start the job of request {request}", touches=touches.nothing, uses=("request",), opens=(), is_write=False
+    )
+    request: int
+    max_attempts: int
+    limit_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.limit_ms > 0
+
+
+class GiveBackJob(_Operation, frozen=True, tag=47):
+    """Give a job back to its queue, or stop waiting for one. The job becomes available again after `rest_ms`
+    milliseconds. If `rest_ms` is None, exponential backoff is used (see also `queues.UNSEEN`). Returns True if the
+    request held a job, False if it was still waiting, and None if there is no such request."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="give back the job of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+    )
+    request: int
+    rest_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class EndAttempt(GiveBackJob, frozen=True, tag=53):
+    """A `GiveBackJob` that also says what becomes of the job."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="end the attempt of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+    )
+    error: str | None = None
+    """Why the attempt did not succeed, or None to keep the job's last error."""
+    count: bool = True
+    """Whether the attempt counts."""
+    fail: bool = False
+    """Whether the job fails, even if it has attempts left."""
+
+
+class PassJob(GiveBackJob, frozen=True, tag=95):
+    """Give a job that the `worker` can't decode to a waiting worker that has not tried it, without counting the
+    attempt. If there is none, this is an `EndAttempt` that counts."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="pass on the job of request {request}",
+        touches=touches.nothing,
+        uses=("request",),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+        work=BATCH_WORK // 32,
+    )
+    error: str
+    worker: int
+
+
+class SetJobError(_Operation, frozen=True, tag=96):
+    """Record the error of an attempt whose job has already been given back. Returns False if the job is gone, or has
+    been taken again since it had this many `attempts`."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="record the error of job {number} of {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=(),
+        is_write=False,
+        stores_error=True,
+    )
+    prefix: str
+    number: int
+    attempts: int
+    error: str
+
+
+class RetryJob(_Operation, frozen=True, tag=54):
+    """Make a failed job wait again, without attempts or an error. Returns whether there was such a job."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(words="retry job {number} of {prefix}", touches=touches.entries, uses=(), opens=(), is_write=True)
+    prefix: str
+    number: int
+
+
+class CancelJob(_Operation, frozen=True, tag=55):
+    """Remove a job, whatever its state. Returns whether there was such a job."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(words="cancel job {number} of {prefix}", touches=touches.entries, uses=(), opens=(), is_write=True)
+    prefix: str
+    number: int
+
+
+class DestroyEntries(_Operation, frozen=True, tag=56):
+    """Remove the entries with these `numbers` from a stream, or from a queue if `jobs` is True. The sender lists at
+    most `coordination.PIECE` numbers.
+
+    The last such operation has `last`: the highest number that had been used when the sender listed the entries. It
+    also removes newer entries, and then the stream or queue itself. Returns whether that is gone. If too many entries
+    are new, it is not, and the sender must list them again.
+    """
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="destroy entries under {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=SCAN_WORK,
+    )
+    prefix: str
+    jobs: bool
+    numbers: list[int]
+    last: int | None
+
+
+class Enqueue(_Wrapper, frozen=True, tag=57):
+    """Add an entry to a stream or queue within a transaction, after the transaction's other writes."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(words="{operation}", touches=touches.nothing, uses=(), opens=(), is_write=False)
+    operation: Append | PutJob | PutUniqueJob
+
+
+class ImportJob(_Operation, frozen=True, tag=58):
+    """Within a transaction, turn an entry that the transaction stores into a job with this state. Does nothing if the
+    entry already is a job."""
+
+    level: ClassVar[int] = 4
+    traits = Traits(
+        words="import job {number} of {prefix}", touches=touches.entries, uses=(), opens=("series",), is_write=True
+    )
+    prefix: str
+    number: int
+    priority: int
+    rest_ms: int
+    attempts: int
+    failed: bool
+    unique: str | None
+    error: str | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.rest_ms > 0
+
+
+class FinishJob(_KeyOperation, frozen=True, tag=48):
+    """Remove the key of a job. Refused with `LeaseLost` if this request does not hold the job."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="finish the job {key} of request {request}",
+        touches=touches.key,
+        uses=("request",),
+        opens=(),
+        is_write=True,
+    )
+    request: int
+
+
+class AdoptEntries(_Operation, frozen=True, tag=49):
+    """Create a stream, or a queue if `jobs` is True. Existing keys that consist of `prefix` and 16 digits, such as
+    imported ones, become its entries. Does nothing if the prefix already has a stream or queue."""
+
+    level: ClassVar[int] = 3
+    traits = Traits(
+        words="adopt the entries under {prefix}",
+        touches=touches.entries,
+        uses=(),
+        opens=("series",),
+        is_write=False,
+        work=SCAN_WORK,
+    )
+    prefix: str
+    jobs: bool
+    empty_at: int = 0
+    """A revision at which no key had this prefix, or 0 if unknown. Only keys added since then have to be searched."""
+
+
+def _work_of_transaction(op: Transact) -> int:
+    slow_writes = sum(type(write) not in (Put, Delete) for write in paced(op.writes))
+    return max(count_keys(op.named_keys()) + slow_writes, PLAIN_WORK)
+
+
+class Transact(_Operation, frozen=True, tag=30):
+    """Apply `writes` in order, as one revision, unless something that the transaction read has changed since then.
+
+    Returns the revision (the current one if the writes had no effect). On a conflict, returns the keys in `checks` that
+    have changed. This list is empty if only the check of `whole` failed. If an increment fails, returns its key.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="transaction: {writes}",
+        touches=touches.checks,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=_work_of_transaction,
+    )
+    checks: list[tuple[bytes, int | None]]
+    """The keys that the transaction has read, each with the revision that it had then, or None if it was absent."""
+    writes: list[Write]
+    whole: int | None = None
+    """The revision of the whole map when the transaction read it. None if the transaction depends only on `checks`."""
+
+    @override
+    def needed_level(self) -> int:
+        levels: set[int] = {self.level, *map(attrgetter("level"), self.writes)}
+        return max(levels)
+
+    @override
+    def needs_time(self) -> bool:
+        return any(write.needs_time() for write in self.writes)
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return [value for write in self.writes for value in write.stored_values()]
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return [key for key, _ in self.checks] + [key for write in self.writes for key in write.named_keys()]
+
+
+class TransactUnder(Transact, frozen=True, kw_only=True, tag=59):
+    """A `Transact` that also depends on all keys in some ranges. If only these have changed, it returns an empty
+    list."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="transaction: {writes}",
+        touches=touches.checks,
+        uses=(),
+        opens=(),
+        is_write=True,
+        work=lambda op: max(_work_of_transaction(op), SCAN_WORK),
+    )
+    ranges: list[tuple[KeyRange, int, int]]
+    """Each range, with the number of its keys and the highest of their revisions when the transaction read them."""
+    read_at: int
+    """If the map still has this revision, the ranges need not be checked."""
+
+
+class Expiring(_Wrapper, frozen=True, tag=11):
+    """A write that makes the key expire after `ttl_ms` milliseconds or when the lease ends, whichever comes first.
+
+    Returns the result of the write. Refused with `LeaseLost` if the lease is not open.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="{operation}",
+        touches=touches.nothing,
+        uses=("lease",),
+        opens=(),
+        is_write=False,
+        work=lambda op: work_of(op.operation),
+    )
+    operation: Put | Add | CompareAndSet | Replace
+    ttl_ms: int | None
+    lease: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class DatedPut(Expiring, frozen=True, tag=100):
+    """Within a transaction, store a value whose ttl also ends by the wall clock, at the Unix time `wall_ms`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="{operation}", touches=touches.nothing, uses=("lease",), opens=(), is_write=False)
+    operation: Put
+    wall_ms: int
+
+
+KeyWrite: TypeAlias = Put | Delete | Increment | Expiring | DatedPut | Rewrite | FinishJob
+"""The writes of a transaction that name their key."""
+
+Write: TypeAlias = KeyWrite | Enqueue | ImportJob
+"""The writes that a transaction may contain."""
+
+
+class Fenced(_Wrapper, frozen=True, tag=12):
+    """A write that is refused with `LockLost` unless the lock `name` is still held with this token."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="{operation} if {name} is held with token {token}",
+        touches=lambda op: [Touch("lock", op.name, writes=False)],
+        uses=(),
+        opens=(),
+        is_write=False,
+        work=lambda op: work_of(op.operation),
+    )
+    name: str
+    token: int
+    operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact | TransactUnder
+
+
+class Expire(_KeyOperation, frozen=True, tag=13):
+    """Set a key's time to live, or make the key permanent if `ttl_ms` is None. Returns whether the key is present."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(words="expire {key} in {ttl_ms}", touches=touches.key, uses=(), opens=(), is_write=True)
+    ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class DatedExpire(Expire, frozen=True, tag=101):
+    """An `Expire` that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="expire {key} in {ttl_ms}", touches=touches.key, uses=(), opens=(), is_write=True)
+    now_ms: int
+
+
+class DatedAdd(Add, frozen=True, tag=102):
+    """An `Add` with an optional ttl that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(words="add {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
+    ttl_ms: int | None
+    now_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class DatedIncrement(Increment, frozen=True, tag=103):
+    """An `Increment` with an optional ttl for a new key that goes by the wall clock, too: see `Dated`."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="increment {key} by {by}",
+        touches=touches.key,
+        uses=(),
+        opens=(),
+        is_write=True,
+        values=attrgetter("by", "default"),
+    )
+    ttl_ms: int | None
+    now_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+Dated: TypeAlias = DatedExpire | DatedAdd | DatedIncrement
+"""The operations that carry their caller's Unix time, `now_ms`. If the wall-clock deadline of their key is not after
+that time, the key expires first. A ttl that they set also ends at `now_ms + ttl_ms`. No other key is affected, so a
+caller with a wrong clock harms only what it may write anyway."""
+
+
+class OpenLease(_Operation, frozen=True, tag=14):
+    """Grant a lease that ends after `ttl_ms` milliseconds without a renewal. The requesting process chooses the id of
+    the lease at random."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="lease {lease} for {ttl_ms}", touches=touches.nothing, uses=("lease",), opens=("lease",), is_write=False
+    )
+    lease: int
+    ttl_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class RenewLeases(_Operation, frozen=True, tag=15):
+    """Renew each of these leases for its full ttl. Returns how many of them are still open."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="renew leases {leases}",
+        touches=touches.nothing,
+        uses=("leases",),
+        opens=(),
+        is_write=False,
+        work=lambda op: PLAIN_WORK + len(op.leases) // 2,
+    )
+    leases: list[int]
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class EndLeases(_Operation, frozen=True, tag=16):
+    """End leases, remove their keys, and release their locks and jobs. Returns how many of the leases were open.
+
+    From level 4 on, this returns None if there was more to end than one entry may. The sender must then repeat it.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="end leases {leases}",
+        touches=touches.nothing,
+        uses=("leases",),
+        opens=(),
+        is_write=False,
+        work=lambda op: PLAIN_WORK + len(op.leases) // 2,
+    )
+    leases: list[int]
+
+
+class Acquire(_Operation, frozen=True, tag=17):
+    """Request a lock (`permits=0`) or a permit of a semaphore, and renew the lease.
+
+    Returns the token if the lock is granted immediately. Otherwise returns None if the request was queued, or False if
+    `wait` is False. `request` is a random id chosen by the requesting process. `holder` describes that process, and
+    `info` is the program's own description of the holder.
+    """
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="acquire {name} for {holder}",
+        touches=touches.lock,
+        uses=("request", "lease"),
+        opens=("request",),
+        is_write=False,
+    )
+    name: str
+    request: int
+    lease: int
+    shared: bool
+    permits: int
+    wait: bool
+    holder: str
+    info: str
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class ReleaseLock(_Operation, frozen=True, tag=18):
+    """Release a lock or leave its queue. Returns True if the request held the lock, False if it was still waiting, or
+    None if there is no such request."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(
+        words="release {name} of request {request}", touches=touches.lock, uses=("request",), opens=(), is_write=False
+    )
+    name: str
+    request: int
+
+
+class BreakLock(_Operation, frozen=True, tag=19):
+    """Take a lock away from the holder with this token. Returns whether there was such a holder."""
+
+    level: ClassVar[int] = 2
+    traits = Traits(words="break_lock {name} of token {token}", touches=touches.lock, uses=(), opens=(), is_write=False)
+    name: str
+    token: int
+
+
+class CreateToken(_Operation, frozen=True, tag=70):
+    """Add an access token, which expires after `ttl_ms` milliseconds. Returns False if its name or id is taken."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="create the token {name}", touches=touches.only_trusted("create tokens"), uses=(), opens=(), is_write=True
+    )
+    name: str
+    id: str
+    verifier: bytes
+    read: tuple[str, ...]
+    write: tuple[str, ...]
+    ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+
+class UpdateToken(_Operation, frozen=True, tag=74):
+    """Replace the prefixes of an access token that are not None and, with `sets_ttl`, its ttl. If it loses a right, it
+    also loses its sessions and leases. Returns whether there is such a token."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="update the token {name}", touches=touches.only_trusted("update tokens"), uses=(), opens=(), is_write=True
+    )
+    name: str
+    read: tuple[str, ...] | None
+    write: tuple[str, ...] | None
+    sets_ttl: bool
+    ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class RevokeToken(_Operation, frozen=True, tag=71):
+    """Remove an access token, and close its sessions. Returns whether there was such a token."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="revoke the token {name}", touches=touches.only_trusted("revoke tokens"), uses=(), opens=(), is_write=True
+    )
+    name: str
+
+    @override
+    def needs_time(self) -> bool:
+        return True
+
+
+class RefusedWrite(_Operation, frozen=True, tag=73):
+    """Takes the place of an operation that a node has refused to a token's holder. Returns `result`."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(words="refused: {result}", touches=touches.nothing, uses=(), opens=(), is_write=False)
+    result: str
+
+
+class CloseSession(_Operation, frozen=True, tag=64):
+    """Forget a session and its results, because its process has ended. Result: whether it was open."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="close session {session}", touches=touches.nothing, uses=("session",), opens=(), is_write=False
+    )
+    session: int
+
+
+class SetQuota(_Operation, frozen=True, tag=104):
+    """Set the quota of a prefix, or remove it if `max_bytes` is None. Returns whether the prefix had a quota."""
+
+    level: ClassVar[int] = 6
+    traits = Traits(
+        words="set the quota of {prefix} to {max_bytes} bytes, evict={evict}",
+        touches=touches.only_trusted("set quotas"),
+        uses=(),
+        opens=(),
+        is_write=True,
+    )
+    prefix: str
+    max_bytes: int | None
+    evict: bool
+
+
+OwnOperation: TypeAlias = (
+    Put
+    | Add
+    | SetDefault
+    | Delete
+    | Pop
+    | PopItem
+    | Update
+    | Clear
+    | CompareAndSet
+    | Replace
+    | Increment
+    | Transact
+    | TransactUnder
+    | Expiring
+    | Fenced
+    | CreateToken
+    | UpdateToken
+    | RevokeToken
+    | RefusedWrite
+    | Expire
+    | DatedExpire
+    | DatedAdd
+    | DatedIncrement
+    | OpenLease
+    | RenewLeases
+    | EndLeases
+    | Acquire
+    | ReleaseLock
+    | BreakLock
+    | Remove
+    | Take
+    | DeletePrefix
+    | Append
+    | PutJob
+    | TakeJob
+    | GiveBackJob
+    | FinishJob
+    | AdoptEntries
+    | IncrementExpiring
+    | PutUniqueJob
+    | TakeLimitedJob
+    | StartJob
+    | EndAttempt
+    | TakeJobAs
+    | PassJob
+    | SetJobError
+    | RetryJob
+    | CancelJob
+    | DestroyEntries
+    | CloseSession
+    | SetQuota
+)
+"""The operations that a process makes in its own name."""
+
+
+class AsToken(_Wrapper, frozen=True, tag=72):
+    """An operation that a trusted process makes for the holder of the access token with this id. Returns its result.
+    Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
+
+    level: ClassVar[int] = 5
+    traits = Traits(
+        words="{operation} for a token",
+        touches=touches.only_trusted("act for a token"),
+        uses=(),
+        opens=(),
+        is_write=False,
+        # Each has a guard of its own, so nothing else limits their results and sums together.
+        work=lambda op: max(work_of(op.operation), BATCH_WORK // 64),
+    )
+    token_id: str
+    operation: OwnOperation
+
+
+Operation: TypeAlias = OwnOperation | AsToken
+
+Part: TypeAlias = Operation | Write
+"""An operation, or a write within a transaction."""
+
+Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
+"""The result of one operation. A str means that the operation was refused, and has the form
+"ErrorName: message"."""
+
+
+def count_writes(operation: Part) -> int:
+    """Return how many writes an operation stands for: one per key of an update or transaction, and none for upkeep."""
+    while isinstance(operation, _Wrapper):
+        operation = operation.operation
+    if isinstance(operation, Update):
+        return len(operation.items)
+    return len(operation.writes) if isinstance(operation, Transact) else operation.traits.is_write
+
+
+def parts_of(operation: Part) -> Iterator[Part]:
+    """Yield an operation, and all operations that it contains."""
+    yield operation
+    if isinstance(operation, Transact):
+        for write in paced(operation.writes):
+            yield from parts_of(write)
+    elif isinstance(operation, _Wrapper):
+        yield from parts_of(operation.operation)
+
+
+def names_touched(part: Part, *kinds: str) -> list[str]:
+    """Return the names of the locks, prefixes, or queues and streams that an operation touches (see `Touch.kind`)."""
+    return [str(touch.name) for touch in part.traits.touches(part) if touch.kind in kinds]
+
+
+def request_of(part: Any) -> tuple[int, str | None]:
+    """Return the request that an operation `uses`, and the name of its lock, or None if it is for a job."""
+    return part.request, next(iter(names_touched(part, "lock")), None)
+
+
+def opened_by(operations: Sequence[Any]) -> tuple[list[int], list[tuple[int, str | None]]]:
+    """Return the leases that these operations may open, and the requests, as in `request_of`."""
+    leases = []
+    requests = []
+    for operation in operations:
+        if "lease" in operation.traits.opens:
+            leases.append(operation.lease)
+        if "request" in operation.traits.opens:
+            requests.append(request_of(operation))
+    return leases, requests
+
+
+class _Command(msgspec.Struct, frozen=True, array_like=True):
+    """The content of one log entry."""
+
+
+class NoOp(_Command, frozen=True, tag=1):
+    """The first entry of each leader's term (Raft 8)."""
+
+
+class BeginTerm(_Command, frozen=True, tag=9):
+    """Takes the place of `NoOp` from level 5 on, and gives the term an id (see `term_ids`)."""
+
+    term_id: str
+
+
+class OpenSession(_Command, frozen=True, tag=2):
+    """Open a session (thesis 6.3). The session's number is this entry's index. The requesting process recognizes its
+    session by the nonce."""
+
+    nonce: bytes
+
+
+class OpenTokenSession(OpenSession, frozen=True, tag=10):
+    """An `OpenSession` for the holder of the access token with this id, which limits what the session's batches may do.
+    If the token is no longer valid, no session is opened. Level 5."""
+
+    token_id: str
+
+
+class Batch(_Command, frozen=True, tag=3):
+    """Writes that were sent together, in order. `sequence` counts a session's batches from 1, without gaps.
+
+    The sender has received the results of all batches up to and including `acknowledged`, so those results can be
+    discarded.
+    """
+
+    session: int
+    sequence: int
+    acknowledged: int
+    operations: list[Operation]
+
+
+class Configuration(_Command, frozen=True, tag=4):
+    """The cluster's members from this entry on (thesis 4.1). The addresses in each list are sorted."""
+
+    voters: list[str]
+    learners: list[str]
+    """All members that are not voters. They become voters when they have caught up (4.2.1), except for `readers`."""
+    node_ids: dict[str, str] = {}
+    """The known node ids of the members, by address. A node that uses the address of a member but has a different id is
+    refused."""
+    readers: list[str] = []
+    """The learners that are never promoted to voters."""
+
+
+class RaiseLevel(_Command, frozen=True, tag=5):
+    """Raise the cluster's feature level to this one, unless it is already higher.
+
+    The leader proposes this command once all members support the level. Older releases can't read the log after this
+    entry, so each node also marks its database with a new format version, which makes them refuse to open it.
+    """
+
+    level: int
+    identity: str = ""
+    """If not empty, the cluster's random identity from this entry on. It is stored only if the level rises."""
+
+
+class SetLimits(_Command, frozen=True, tag=17):
+    """Set how large a dict each member can hold, in bytes, by the member's name (see `size`). Level 5."""
+
+    members: dict[str, int]
+
+
+class Tick(_Command, frozen=True, tag=6):
+    """Set the cluster's clock to the leader's time. The clock never goes back. What is due then expires (see
+    `coordination`).
+
+    All later lock tokens are larger than `token`. This is needed after a recovery, because the log may then lack some
+    locks that were granted earlier.
+    """
+
+    milliseconds: int
+    token: int = 0
+
+
+class TimedBatch(Batch, frozen=True, tag=7):
+    """A `Batch` with operations that depend on the clock. The leader puts a `Tick` before it."""
+
+
+class AutopilotConfiguration(Configuration, frozen=True, kw_only=True, tag=8):
+    """The `Configuration` of a cluster that uses `discover`. Its learners become voters only when needed. Level 4."""
+
+    autopilot: AutopilotState
+
+
+def autopilot_of(configuration: Configuration) -> AutopilotState | None:
+    """Return what a configuration records about `discover`, or None if its cluster does not use that."""
+    return configuration.autopilot if isinstance(configuration, AutopilotConfiguration) else None
+
+
+Command: TypeAlias = (
+    NoOp
+    | OpenSession
+    | OpenTokenSession
+    | Batch
+    | Configuration
+    | RaiseLevel
+    | SetLimits
+    | Tick
+    | TimedBatch
+    | AutopilotConfiguration
+    | BeginTerm
+)
+
+encode = msgspec.msgpack.Encoder().encode
+decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
+_decode_operation: Callable[[bytes], Operation] = msgspec.msgpack.Decoder(Operation).decode
+
+
+def check(operation: Operation) -> None:
+    """Raise `TypeError` if an operation can't be decoded after encoding. In the log, it would permanently stop every
+    node."""
+    try:
+        _decode_operation(encode(operation))
+    except (TypeError, ValueError, OverflowError) as error:
+        raise TypeError(
+            f"{type(operation).__name__} has an argument of a wrong kind, and was not sent: {error}"
+        ) from error
+
+
+def decode_at(index: int, data: bytes) -> Command:
+    """Decode the log entry at `index`. If this release does not know the command, this raises `StorageError`, which
+    stops the node."""
+    try:
+        return decode(data)
+    except ValueError as error:
+        raise StorageError(
+            f"entry {index} of the log is a command that this release does not know, so a newer one wrote it: {error}. "
+            "This node has stopped, so as not to differ from the others. Upgrade replidict here to the release of the "
+            "other nodes, then open it again: what was acknowledged is there"
+        ) from error
+
+
+NO_OP = encode(NoOp())
+
+BEGIN_TERM_LEVEL = 5
+"""The feature level that `BeginTerm` needs."""
+
+LIMITS_LEVEL = 5
+"""The feature level that `SetLimits` needs."""
+
+
+CONFIGURATIONS = (b"\x04", b"\x08")
+"""The second byte of each kind of encoded `Configuration`. Code that runs for every entry compares this byte inline, to
+avoid a function call."""
+
+TIMED = b"\x07"
+"""The second byte of an encoded `TimedBatch`."""
+
+
+def is_configuration(data: bytes) -> bool:
+    """Whether a log entry is a `Configuration`, judging by its second byte."""
+    return data[1:2] in CONFIGURATIONS
+
+
+def raises_level(data: bytes) -> bool:
+    """Whether a log entry is a `RaiseLevel`, judging by its second byte."""
+    return data[1:2] == b"\x05"
+
+
+def is_tick(data: bytes) -> bool:
+    """Whether a log entry is a `Tick`, judging by its second byte."""
+    return data[1:2] == b"\x06"
+
+
+def changes_state(data: bytes) -> bool:
+    """Whether a log entry may change a key or a lock, judging by its second byte."""
+    return data[1:2] in _CHANGING
+
+
+_CHANGING = (b"\x03", b"\x06", TIMED)
+
+
+def without_operations(command: bytes) -> bytes:
+    """Return the replacement for an oversized command: an empty batch for a batch, otherwise a no-op."""
+    batch = decode(command)
+    return encode(Batch(batch.session, batch.sequence, batch.acknowledged, [])) if isinstance(batch, Batch) else NO_OP
+
+
+def may_be_proposed(data: bytes) -> bool:
+    """Whether the leader accepts this command from a follower. It must be a batch or an `OpenSession`, and this release
+    must be able to decode it."""
+    try:
+        return isinstance(decode(data), Batch | OpenSession)
+    except (ValueError, RecursionError):
+        return False

@@ -1,0 +1,385 @@
+"""Removes keys, leases and locks when they expire, and stores the clock, leases, locks and queues as named rows.
+
+Rules:
+
+1. A `Tick` removes the keys that are due as one change, in order of deadline. `EndLeases` removes the keys of its
+   leases as one change, too.
+2. When leases end, all their requests are dequeued before any lock is granted.
+3. From feature level 4 on, one log entry ends only a *piece* of what is due, so that it never holds up a node for
+   long: `PIECE` keys, `PIECE` delayed jobs, and leases with that many keys and requests. The rest is *overdue*, and the
+   leader appends more `Tick` entries. Each kind has its own limit, so that no lock has to wait for a backlog of keys.
+4. A lease is split only if it is larger than a piece. Its keys go first, so that the next holder of its lock never
+   sees them.
+5. An overdue key expires at once when an operation names it, so no write acts on a key whose time is over.
+6. From level 4 on, clearing more keys than a piece leaves their rows for deadlines and jobs behind, as *orphans*.
+   Nothing reads these rows, and each `Tick` deletes a piece of them.
+"""
+
+from __future__ import annotations
+
+import heapq
+import sys
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
+from itertools import chain, filterfalse, islice
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from typing_extensions import override
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.tokens import SESSION_ROW, TOKEN_ROW, TokenTable
+from replidict.fsm.clock import ClusterClock
+from replidict.fsm.leases import DEADLINE_ROW, LeaseTable, LoadedDeadlines, encode_deadline
+from replidict.fsm.locks import LockTable, Ticket
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import QueueTable
+from replidict.runtime.long_work import paced
+
+PIECE = 1000
+"""How much one log entry ends (rule 3). Every node must use the same number, so changing it needs a new feature
+level."""
+
+
+class Piece(NamedTuple):
+    """What one log entry ends."""
+
+    keys: list[Hashable]
+    leases: list[int]
+    """The leases that end completely."""
+    requests: list[tuple[int, int]]
+    """If a lease is split, those of its requests that end, each as (lease, request)."""
+    jobs: list[int]
+    """The positions of the jobs whose delay or time limit is over."""
+    is_last: bool
+    """Whether nothing is left to end afterwards."""
+
+
+_NOTHING = Piece([], [], [], [], is_last=True)
+
+
+class CoordinationState:
+    """The clock, the leases, the locks, the queues and the access tokens of a state machine."""
+
+    def __init__(self, remove: Callable[[Iterable[Hashable], Literal["delete", "expire"]], None]) -> None:
+        """`remove(keys, kind)` removes the keys in a single change of the given kind."""
+        self._remove = remove
+        self.dirty: set[str] = set()
+        """The names of the rows that have changed since the last `take_changes`."""
+        self.requests: list[int] = []
+        """The requests for locks and jobs that were granted or have ended since the last `take_changes`."""
+        self.expired = 0
+        """How many keys and leases this node has seen expire."""
+        self.changed_earlier: dict[str, bytes | None] = {}
+        """Rows of jobs that have changed since the last `take_changes`, encoded before their keys were cleared."""
+        self.draining: set[str] = set()
+        """The prefixes of the quotas that have keys left for a `Tick` to evict (see `size.eviction`)."""
+        self.limit = sys.maxsize
+        """The size of a piece at the cluster's feature level."""
+        self._budget = self.limit
+        self._has_level_4 = False
+        self._has_level_5 = False
+        self._has_level_6 = False
+        self.load({}, LoadedDeadlines(), {})
+
+    def use_level(self, level: int) -> None:
+        """Follow the rules of this feature level."""
+        self._has_level_4 = level >= 4
+        self.queues.has_level_4 = self._has_level_4
+        self._has_level_5 = level >= 5
+        self.queues.has_level_5 = self._has_level_5
+        self._has_level_6 = level >= 6
+        self.queues.has_level_6 = self._has_level_6
+        self.limit = PIECE if level >= 4 else sys.maxsize
+
+    @property
+    def has_overdue(self) -> bool:
+        """Whether the clock has passed a deadline that has not taken effect yet (rule 3)."""
+        return bool(self.clock.deadlines) and self.clock.is_due(self.clock.now)
+
+    @property
+    def needs_tick(self) -> bool:
+        """Whether another `Tick` has work to do, even if no time passes."""
+        return True if self._orphans or self.draining else self.has_overdue
+
+    # -- commands and operations --------------------------------------------------------------------------------------
+
+    def tick(self, tick: cmd.Tick) -> None:
+        """Advance the clock, and remove keys and leases that have expired."""
+        if tick.milliseconds > self.clock.now:
+            self.dirty.add("clock")
+        if tick.token > self.locks.token:
+            self.locks.token = tick.token
+            self.queues.skip()
+            self.dirty.add("token")
+        piece = self.due(tick.milliseconds)
+        self.clock.now = self.clock.time_after(tick.milliseconds)
+        self.expired += len(piece.keys) + len(piece.leases)
+        self._end(piece, "expire")
+        for position in self._orphans[-self.limit :]:
+            self.leases.delete_orphan(position)
+            self.queues.dirty_jobs.add(position)
+        del self._orphans[-self.limit :]
+
+    def due(self, milliseconds: int) -> Piece:
+        """Return what a `Tick` with this time would end. This changes nothing."""
+        clock = self.clock
+        limit = self.limit
+        now = clock.time_after(milliseconds)
+        if not clock.is_due(now):
+            return _NOTHING
+        due_keys = clock.keys.due(now)
+        due_jobs = clock.jobs.due(now)
+        by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
+        jobs = [position for _, position in islice(due_jobs, limit)]
+        leases, split, is_last = self._fitting(lease for _, lease in clock.leases.due(now))
+        by_deadline += [(clock.leases.get(lease) or 0, self.leases.keys_of(lease, limit)) for lease in leases + split]
+        by_deadline.sort(key=lambda pair: pair[0])
+        return Piece(
+            keys=list({key: None for _, keys in by_deadline for key in keys}),
+            leases=leases,
+            requests=self._first_requests(split),
+            jobs=jobs,
+            is_last=is_last and next(due_keys, None) is None and next(due_jobs, None) is None,
+        )
+
+    def _size(self, lease: int) -> int:
+        requests = len(self.locks.requests_of(lease)) + len(self.queues.requests_of(lease))
+        return 1 + len(self.leases.open[lease].keys) + requests
+
+    def _fitting(self, leases: Iterable[int]) -> tuple[list[int], list[int], bool]:
+        """Return the first leases that fit into one piece, the first lease alone if it must be split (rule 4), and
+        whether all leases fit."""
+        fitting: list[int] = []
+        room = self.limit
+        for lease in leases:
+            room -= self._size(lease)
+            if room < 0:
+                return fitting, [] if fitting else [lease], False
+            fitting.append(lease)
+        return fitting, [], True
+
+    def _first_requests(self, split: list[int]) -> list[tuple[int, int]]:
+        """Return the requests of a split lease that fit into the piece, after its keys."""
+        return [
+            (lease, request)
+            for lease in split
+            for request in heapq.nsmallest(
+                self.limit - len(self.leases.open[lease].keys),
+                [*self.locks.requests_of(lease), *self.queues.requests_of(lease)],
+            )
+        ]
+
+    def _end(self, piece: Piece, kind: Literal["delete", "expire"]) -> None:
+        if piece is _NOTHING:
+            return
+        if piece.keys:
+            self._remove(piece.keys, kind)
+        for lease in piece.leases:
+            self.leases.remove(lease)
+        self.locks.end(piece.leases)
+        self.queues.end(piece.leases, piece.jobs)
+        for lease, request in piece.requests:
+            if (name := self.locks.requests_of(lease).get(request)) is not None:
+                self.locks.release(name, request)
+            else:
+                self.queues.give_back(request, None, self.queues.lease_error)
+
+    def begin_batch(self) -> None:
+        """Allow the `EndLeases` operations of the next batch to end about one piece between them."""
+        self._budget = self.limit
+
+    def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
+        """Apply `EndLeases`."""
+        known = dict.fromkeys(lease for lease in paced(op.leases) if lease in self.leases.open)
+        if known and self._budget <= 0:
+            return None
+        leases, split, is_last = self._fitting(paced(known))
+        self._budget -= sum(map(self._size, leases + split))
+        keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self.limit)]
+        self._end(Piece(keys, leases, self._first_requests(split), [], is_last), "delete")
+        return len(leases) if is_last else None
+
+    def expire_overdue(self, positions: Iterable[int]) -> None:
+        """Remove the keys at these positions if they are overdue."""
+        keys = [
+            self.leases.expiring[position].key
+            for position in dict.fromkeys(positions)
+            if (deadline := self.leases.deadline(position)) is not None and deadline <= self.clock.now
+        ]
+        if keys:
+            self.expired += len(keys)
+            self._remove(keys, "expire")
+
+    def acquire(self, op: cmd.Acquire) -> cmd.Result:
+        """Apply `Acquire`."""
+        self.leases.check_open(op.lease)
+        ticket = Ticket(op.request, op.lease, op.shared, op.holder, op.info)
+        result = self.locks.acquire(op.name, ticket, op.permits, op.wait)
+        self.leases.renew(op.lease)
+        return result
+
+    def take_job(self, op: cmd.TakeJob) -> cmd.Result:
+        """Apply `TakeJob` or one of its subclasses."""
+        self.leases.check_open(op.lease)
+        return self.queues.take(op)
+
+    def forget_keys(self, positions: Iterable[int]) -> None:
+        """Forget the expiry and the jobs of keys that were removed."""
+        if self.leases.expiring or self.queues.jobs:
+            expiring = self.leases.expiring
+            jobs = self.queues.jobs
+            for position in positions:
+                if position in expiring:
+                    self.leases.detach(position)
+                if position in jobs:
+                    self.queues.forget(position)
+
+    def forget_all_keys(self) -> None:
+        """Call `forget_cleared` for all keys."""
+        expiring = self.leases.expiring
+        jobs = self.queues.jobs
+        positions: Collection[int]
+        if max(len(expiring), len(jobs)) <= self.limit:
+            positions = expiring.keys() | jobs.keys()
+        else:  # a large set takes long to build
+            positions = [*paced(expiring), *filterfalse(expiring.__contains__, paced(jobs))]
+        self.forget_cleared(paced(positions), len(positions))
+
+    def forget_cleared(self, positions: Iterable[int], count: int) -> None:
+        """Like `forget_keys`, for `count` keys that were cleared (rule 6)."""
+        if count <= self.limit:
+            self.forget_keys(positions)
+        elif self.leases.expiring or self.queues.jobs:
+            # Which rows become orphans must not depend on when this node last called `take_changes`.
+            self.changed_earlier |= self.queues.changed_jobs()
+            self.queues.dirty_jobs.clear()
+            cleared = list(positions)
+            expiring = self.leases.orphan(paced(cleared))
+            jobs = self.queues.orphan(paced(cleared))
+            self._orphans += {*paced(expiring), *paced(jobs)} if expiring and jobs else expiring + jobs
+            self._orphans.sort()
+
+    # -- rows ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def changed_rows(self) -> dict[str, bytes | None]:
+        """The rows that have changed, by name, with None for each removed row."""
+        rows = self.changed_earlier | self.queues.changed_jobs()
+        if self.leases.replaced:
+            rows |= self.leases.changed_deadlines()
+        for name in paced(self.dirty):
+            rows[name] = self._row(name)
+        return rows
+
+    def _row(self, row: str) -> bytes | None:
+        kind, _, name = row.partition(":")
+        match kind:
+            case _ if kind in (TOKEN_ROW, SESSION_ROW):
+                return self.tokens.row(kind, name)
+            case "series" | "waiting":
+                return self.queues.row(kind, name)
+            case "lease":
+                return self.leases.lease_row(int(name))
+            case "lock":
+                return self.locks.row(name)
+            case "clock":
+                return msgspec.msgpack.encode(self.clock.now)
+        return msgspec.msgpack.encode(self.locks.token)
+
+    def load(self, rows: Mapping[str, bytes], deadlines: LoadedDeadlines, items: Mapping[Hashable, Item]) -> None:
+        """Replace everything with these rows and deadlines, which belong to a dict with these `items`."""
+        self.dirty.clear()
+        self.requests.clear()
+        self.changed_earlier = {}
+        clock = ClusterClock()
+        leases = LeaseTable(clock, self.dirty)
+        locks = LockTable(clock, self.dirty, self.requests)
+        queues = QueueTable(clock, self.dirty, self.requests)
+        queues.has_level_4 = self._has_level_4
+        queues.has_level_5 = self._has_level_5
+        queues.has_level_6 = self._has_level_6
+        tokens = TokenTable(clock, self.dirty)
+        tokens.load(_named(f"{TOKEN_ROW}:", rows), _numbered(f"{SESSION_ROW}:", rows))
+        if "clock" in rows:
+            clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
+        token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
+        locks.load(_named("lock:", rows), token)
+        jobs = dict(_numbered("job:", rows))
+        keys = {item.position for item in items.values()} if jobs else set()
+        self._orphans = sorted(deadlines.orphans.keys() | (jobs.keys() - keys))
+        queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
+        leases.load(_numbered("lease:", rows), deadlines)
+        # Other threads may be reading, so publish the new tables only once they are fully loaded.
+        self.clock = clock
+        self.leases = leases
+        self.locks = locks
+        self.queues = queues
+        self.tokens = tokens
+
+
+class SystemRows(Mapping[str, bytes]):
+    """All named rows, as of the last `take_changes`. Those with the deadlines of keys are encoded on demand."""
+
+    def __init__(self, encoded: dict[str, bytes], leases: LeaseTable) -> None:
+        self.encoded = encoded
+        """All rows but the deadlines of keys."""
+        self._leases = leases
+        self.follow({})
+
+    def follow(self, changed: Mapping[str, bytes | None]) -> None:
+        """Catch up with the state, given the rows that have changed."""
+        for name, data in paced(changed.items()):
+            if data is None:
+                self.encoded.pop(name, None)
+            elif not name.startswith(DEADLINE_ROW):
+                self.encoded[name] = data
+        leases = self._leases
+        leases.replaced.clear()
+        self.count = len(self.encoded) + len(leases.expiring) + len(leases.orphans)
+
+    def copy(self) -> dict[str, bytes]:
+        """Return all rows."""
+        return dict(self.pairs())
+
+    def pairs(self) -> Iterator[tuple[str, bytes]]:
+        """Return all rows as they are now. Each deadline is encoded only when the iterator reaches it."""
+        leases = self._leases
+        records = [*filter(None, {**leases.expiring, **leases.orphans, **leases.replaced}.values())]
+        deadlines = ((f"{DEADLINE_ROW}{record.number}", encode_deadline(record)) for record in paced(records))
+        return chain(self.encoded.copy().items(), deadlines)
+
+    @override
+    def get(self, name: str, default: Any = None) -> Any:
+        if not name.startswith(DEADLINE_ROW):
+            return self.encoded.get(name, default)
+        leases = self._leases
+        position = int(name.removeprefix(DEADLINE_ROW))
+        record = leases.replaced[position] if position in leases.replaced else leases.record_at(position)
+        return default if record is None else encode_deadline(record)
+
+    @override
+    def __getitem__(self, name: str) -> bytes:
+        data: bytes | None = self.get(name)
+        if data is None:
+            raise KeyError(name)
+        return data
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+    @override
+    def __len__(self) -> int:
+        return self.count
+
+
+def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+    return ((name.removeprefix(prefix), data) for name, data in rows.items() if name.startswith(prefix))
+
+
+def _numbered(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[int, bytes]]:
+    return ((int(name), data) for name, data in _named(prefix, rows))
+
+
+def _with_key(rows: Mapping[int, bytes], positions: Container[int]) -> Iterator[tuple[int, bytes]]:
+    return (row for row in rows.items() if row[0] in positions)

@@ -1,0 +1,295 @@
+"""`KeyIndex` keeps the keys sorted, so that they can be read in pages.
+
+Rules:
+
+1. The index is built when the first page is requested. The thread that changes the map never waits for the index: it
+   only queues added and removed keys, and the next reader updates the index with them.
+2. The index can be built while the map changes. It is registered before the map is copied, and each change is queued
+   after the map has changed. So the copy and the queue together have every key.
+3. A node that has no readers needs the index too, if transactions depend on ranges of keys. The thread that changes the
+   map then builds the index itself, a few keys for each such transaction (see `KeyIndex.advance`).
+4. For a large sub-dict or stream that has been read, the index also keeps what the next read needs: its insertion
+   order, or its number of entries.
+5. Ctrl-C can interrupt a reader halfway through an update. The index is then no longer `filled`, so it is built anew.
+"""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+from sortedcontainers import SortedList
+
+from replidict.fsm.key_range import KeyRange, prefix_end, range_after
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import DIGITS, is_numbered, key_of, number_in
+from replidict.runtime.gil import yield_gil
+
+Ordered = TypeVar("Ordered", str, bytes, tuple[int, str])
+Read = TypeVar("Read")
+
+SORT_AT_ONCE = 512
+"""How many keys are sorted in one call. Other threads can take the GIL between calls."""
+MAX_QUEUED = 100_000
+"""The maximum number of changes queued for the next reader. Beyond that, the index is dropped and rebuilt on
+demand."""
+READER_TIMEOUT = 0.05
+"""How long to wait for another reader to finish, in seconds. If it takes longer, this call probably comes from a signal
+handler that has interrupted the reader. In that case, the reader can't finish until this call returns."""
+INDEX_COST = 20
+"""Finding one key through the index takes about as long as checking this many keys in a scan of the whole map."""
+ADVANCE_AT_ONCE = 10_000
+"""How many keys the thread that changes the map sorts into the index for one transaction, at most."""
+MANY_KEYS = 200
+"""Up to this many keys under a prefix are listed for each read. For more, rule 4 applies."""
+ORDERS_MAX = 32
+"""For how many prefixes the index keeps an `InsertionOrder`."""
+
+
+class InsertionOrder:
+    """The keys under one prefix, in insertion order. A removed key stays until it is the first or the last."""
+
+    def __init__(self, keys: list[str]) -> None:
+        self.keys: deque[str] = deque()
+        self._positions: deque[int] = deque()
+        self.added = keys
+        """The keys that have been added or moved since the last update."""
+        self._most = 2 * len(keys)
+
+    @property
+    def is_bloated(self) -> bool:
+        """Whether so many keys have been added that it is time to begin anew, without the removed ones."""
+        return len(self.keys) + len(self.added) > self._most
+
+    def update(self, items: Mapping[Hashable, Item]) -> None:
+        """Put the added keys in their places, and drop the removed ones from both ends."""
+        found = ((item.position, key) for key in self.added if (item := items.get(key)) is not None)
+        for position, key in _in_order(found):
+            self._insert(position, key)
+        self.added = []
+        for end in (0, -1):
+            while self.keys and not self._is_current(end, items):
+                del self.keys[end]
+                del self._positions[end]
+
+    def _insert(self, position: int, key: str) -> None:
+        at = len(self.keys)
+        if at and self._positions[-1] > position:  # the key was hidden, or the map had changed further than the index
+            at = bisect_right(self._positions, position)
+        if not at or self._positions[at - 1] != position:
+            self._positions.insert(at, position)
+            self.keys.insert(at, key)
+
+    def _is_current(self, at: int, items: Mapping[Hashable, Item]) -> bool:
+        item = items.get(self.keys[at])
+        return item is not None and item.position == self._positions[at]
+
+
+class Ends(NamedTuple):
+    """The oldest and the newest key of an `InsertionOrder`, at one moment."""
+
+    first: str
+    last: str
+    order: InsertionOrder
+
+
+class KeyIndex:
+    """The keys in order: str keys by code point, then all others by their encoded bytes. Thread-safe."""
+
+    def __init__(self, unsorted: Iterable[Hashable] = ()) -> None:
+        """`unsorted` is all keys of the map, if the index is to be filled by `advance`."""
+        self._unsorted = list(unsorted)
+        self._reading = threading.Lock()
+        self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
+        self._texts: SortedList[str] = SortedList()
+        self._others: SortedList[bytes] = SortedList()
+        self._containing: dict[str, set[str]] = {}
+        self._orders: dict[str, InsertionOrder] = {}
+        self._entry_counts: dict[str, int] = {}
+        self.filled = False
+
+    def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
+        """Queue added and removed keys, as tuples of (key, encoded key, is present). Returns False if the queue is so
+        long that rebuilding the index would be faster."""
+        self._queue.extend(changes)
+        return len(self._queue) <= MAX_QUEUED
+
+    @property
+    def queued(self) -> int:
+        """How many changes are queued for the next reader."""
+        return len(self._queue)
+
+    def fill(self, held: Mapping[Hashable, Item]) -> None:
+        """Sort the keys in `held`, a copy of the map that was made after this index was registered (rule 2)."""
+        self._texts = _sorted_list(key for key in held if type(key) is str)
+        if len(self._texts) < len(held):
+            self._others = _sorted_list(item.key for key, item in held.items() if type(key) is not str)
+        self.filled = True
+
+    def advance(self, held: Mapping[Hashable, Item], most: int) -> None:
+        """Sort up to `most` more keys of the map `held` into the index, without waiting for a reader (rule 3)."""
+        if self._unsorted:
+            for key in self._unsorted[-most:]:
+                if (item := held.get(key)) is not None:  # otherwise it has been removed since
+                    self._update(key, item.key, True)
+            del self._unsorted[-most:]
+            self.filled = not self._unsorted
+        elif self.filled:
+            self._read(lambda: None, 0.0, most)
+
+    def texts(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[str] | None:
+        """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
+        With `reverse`, the order is descending, and only keys that sort before `after` are returned.
+
+        Returns None if another reader does not finish in time.
+        """
+        return self.within(range_after(prefix, after, reverse), limit, reverse)
+
+    def within(
+        self, keys: KeyRange, limit: int | None, reverse: bool = False, timeout: float = READER_TIMEOUT
+    ) -> list[str] | None:
+        """Return up to `limit` keys of a range, or None if another reader does not finish within `timeout` seconds."""
+        first, behind = keys.bounds()
+        return self._read(
+            lambda: list(islice(self._texts.irange(first, behind, (True, False), reverse), limit)), timeout
+        )
+
+    def count(self, prefix: str) -> int | None:
+        """Return how many str keys begin with `prefix`, or None if another reader does not finish in time."""
+        return self._read(lambda: self._count(prefix))
+
+    def _count(self, prefix: str) -> int:
+        behind = prefix_end(prefix)
+        stop = len(self._texts) if behind is None else self._texts.bisect_left(behind)
+        return stop - self._texts.bisect_left(prefix)
+
+    def _under(self, prefix: str) -> Iterator[str]:
+        return self._texts.irange(prefix, prefix_end(prefix), (True, False))
+
+    def count_entries(self, prefix: str) -> int | None:
+        """Return how many entries a stream has, or None if another reader does not finish in time."""
+
+        def read() -> int:
+            if prefix in self._entry_counts:
+                return self._entry_counts[prefix]
+            numbered = self._texts.irange(key_of(prefix, 1), f"{prefix}1", (True, False))
+            count = sum(number_in(prefix, key) is not None for key in numbered)
+            if count > MANY_KEYS:
+                self._entry_counts[prefix] = count
+            return count
+
+        return self._read(read)
+
+    def ends(self, prefix: str, items: Mapping[Hashable, Item]) -> Ends | None:
+        """Return the oldest and the newest key with this prefix in the map `items`. Returns None if there are few such
+        keys, or if another reader does not finish in time."""
+
+        def read() -> Ends | None:
+            order = self._orders.pop(prefix, None)
+            if self._count(prefix) <= MANY_KEYS:
+                return None
+            if order is None:
+                order = InsertionOrder(list(self._under(prefix)))
+            order.update(items)
+            self._orders[prefix] = order
+            if len(self._orders) > ORDERS_MAX:
+                del self._orders[next(iter(self._orders))]
+            return Ends(order.keys[0], order.keys[-1], order) if order.keys else None
+
+        return self._read(read)
+
+    def containing(self, text: str) -> list[str] | None:
+        """Return the str keys that contain a rare `text`, or None if another reader does not finish in time. Only the
+        first call for a text reads all keys."""
+
+        def read() -> list[str]:
+            if text not in self._containing:
+                self._containing[text] = {key for key in self._texts if text in key}
+            return list(self._containing[text])
+
+        return self._read(read)
+
+    def others(self, after: bytes | None, limit: int | None) -> list[bytes] | None:
+        """Return up to `limit` keys that are not str, in their encoded form, starting after the key `after`. Returns
+        None if another reader does not finish in time."""
+        return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
+
+    def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT, most: int | None = None) -> Read | None:
+        """Update the index with all queued changes, or with up to `most` of them, and then call `read`."""
+        if not self._reading.acquire(timeout=timeout):
+            return None
+        try:
+            if not self.filled:
+                return None
+            self._catch_up(len(self._queue) if most is None else min(most, len(self._queue)))
+            return read()
+        finally:
+            self._reading.release()
+
+    def _catch_up(self, count: int) -> None:
+        try:
+            for _ in range(count):
+                self._update(*self._queue.popleft())
+        except BaseException:
+            self.filled = False  # rule 5
+            raise
+
+    def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
+        keys: SortedList[Any] = self._texts if type(key) is str else self._others
+        sorted_as = key if type(key) is str else encoded
+        count_before = len(keys)
+        if not present:
+            keys.discard(sorted_as)
+        elif sorted_as not in keys:
+            keys.add(sorted_as)
+        if type(key) is not str:
+            return
+        if self._containing:
+            self._update_containing(key, present)
+        if self._entry_counts:
+            self._update_entry_count(key, len(keys) - count_before)
+        if self._orders and present:
+            self._add_to_orders(key)
+
+    def _update_containing(self, key: str, present: bool) -> None:
+        for text, found in self._containing.items():
+            if not present:
+                found.discard(key)
+            elif text in key:
+                found.add(key)
+
+    def _update_entry_count(self, key: str, added: int) -> None:
+        prefix = key[:-DIGITS]
+        if prefix in self._entry_counts and is_numbered(key):
+            self._entry_counts[prefix] += added
+            if self._entry_counts[prefix] <= MANY_KEYS:
+                del self._entry_counts[prefix]
+
+    def _add_to_orders(self, key: str) -> None:
+        for prefix in [*filter(key.startswith, self._orders)]:
+            order = self._orders[prefix]
+            order.added.append(key)
+            if order.is_bloated:
+                del self._orders[prefix]
+
+
+def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:
+    """Like `SortedList(keys)`, but in steps instead of one call."""
+    found: SortedList[Ordered] = SortedList()
+    for count, key in enumerate(_in_order(keys), 1):  # adding at the end is fastest
+        found.add(key)
+        if not count % SORT_AT_ONCE:
+            yield_gil()
+    return found
+
+
+def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:
+    """Sort like `sorted`, but in steps, so that other threads can take the GIL in between."""
+    keys = iter(keys)
+    # Use tuples, not lists: the garbage collector scans a tuple of str only once, but scans a list repeatedly.
+    return heapq.merge(*iter(lambda: tuple(sorted(islice(keys, SORT_AT_ONCE))), ()))

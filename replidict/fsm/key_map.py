@@ -1,0 +1,790 @@
+"""The map of keys to values, which one thread changes while others read it without a lock.
+
+Rules:
+
+1. Other threads, signal handlers and finalizers may read the map at any time. There is no lock: if a signal
+   handler or finalizer interrupted the thread that changes the map, it would wait for the lock forever. Readers use
+   `readable`. A change to a single key is atomic. When a command changes several keys, `readable` is an `Overlay`
+   that shows all the changes at once, until they have been moved to `items`.
+2. `revision` is increased before a log entry changes anything that readers see. `settled` is set to the same number
+   when all changes of the entry are done.
+3. Copying a large map would hold the GIL for so long that a leader could lose its followers. So readers get a
+   `FrozenView` instead, which keeps the old items of keys that change. A large map is copied only after `TRIES` failed
+   attempts to get a `FrozenView`.
+"""
+
+from __future__ import annotations
+
+import heapq
+import weakref
+from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice, repeat
+from operator import attrgetter, call, is_, itemgetter
+from typing import Any, Literal, Protocol, TypeAlias
+
+from typing_extensions import override
+
+from replidict.errors import EncodingError, brief
+from replidict.fsm.coordination import CoordinationState
+from replidict.fsm.digest import StateDigest
+from replidict.fsm.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.key_runs import KeyRuns
+from replidict.fsm.outcomes import (
+    MAX_CLEAR_EVENTS,
+    Changes,
+    Columns,
+    Item,
+    KeyChange,
+    Removal,
+    StoredKey,
+    compact_key,
+    compact_keys,
+)
+from replidict.fsm.size.quotas import QuotaTable, key_in
+from replidict.fsm.size.weights import weights_at
+from replidict.fsm.values.equality import canonical_key, canonical_key_of, canonical_keys, key_at
+from replidict.runtime.gil import HAS_GIL, pause, yield_gil
+from replidict.runtime.long_work import free, paced
+
+PART = 1000
+"""How many keys are read or freed at a time. Other threads can take the GIL in between."""
+FOUND_AT_ONCE = 20_000
+"""The most keys under a prefix that are found without a scan, which takes longer but lets the node send heartbeats."""
+
+
+class FrozenView(Mapping[Hashable, "Item"]):
+    """A point-in-time view of a large map that may continue to change. Thread-safe."""
+
+    def __init__(self, items: dict[Hashable, Item], plain: bool) -> None:
+        self._items = items
+        self._plain = plain
+        self._count = len(items)
+        self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since the view began
+        self._moved = False  # whether a key was added or removed since the view began
+
+    def keep(self, where: Hashable, present: Item | None, stays: bool) -> None:
+        """Save the current item of a key that is about to change. `stays` is True if the key only gets a new value, and
+        False if it is added, removed or moved."""
+        self._before.setdefault(where, present)
+        if not stays:
+            self._moved = True
+
+    def hide(self, keys: Iterable[Hashable]) -> None:
+        """Exclude these keys from this `FrozenView`. Call this before the first read."""
+        for where in keys:
+            self.keep(where, None, False)
+            self._count -= 1
+
+    def changed_keys(self) -> list[Hashable]:
+        """Return the canonical keys that have changed since the view began."""
+        return list(self._before)
+
+    def _find(self, where: Hashable) -> Item | None:
+        # Read `_items` before `_before`: when a key changes, its old item is saved in `_before` first.
+        item = self._items.get(where)
+        return self._before.get(where, item)
+
+    @override
+    def __getitem__(self, key: Hashable) -> Item:
+        item = self._find(key if type(key) is str else canonical_key_of(key))
+        if item is None:
+            raise KeyError(key)
+        return item
+
+    @override
+    def __len__(self) -> int:
+        return self._count
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return map(itemgetter(0), self.pairs())
+
+    def __reversed__(self) -> Iterator[Hashable]:
+        return map(itemgetter(0), self.pairs(backwards=True))
+
+    @override
+    def items(self) -> FrozenPairs:
+        return FrozenPairs(self)
+
+    def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
+        """Return all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
+        found = chain.from_iterable(self._parts(backwards))
+        return found if self._plain else ((key_at(where, item.key), item) for where, item in found)
+
+    def _parts(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
+        """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
+        each remaining key is looked up."""
+        last = -1
+        before = self._before
+        pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
+        while True:
+            try:
+                part = [*islice(pairs, PART)]
+            except RuntimeError:  # "dictionary changed size"
+                break
+            if self._moved:  # check after reading: the flag is set before anything moves
+                break
+            if not part:
+                return
+            last = part[-1][1].position
+            yield [(where, before.get(where, item)) for where, item in part] if before else part  # type: ignore[misc]
+            if len(part) == PART:
+                yield_gil()
+        keys = list(self._items)
+        gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
+        for where, item in list(before.items()):
+            present = self._items.get(where)
+            if item is not None and (present is None or present.position != item.position):
+                gone[where] = item
+        left = chain.from_iterable(self._look_up(keys, gone, backwards))
+        lost = sorted(gone.items(), key=lambda pair: pair[1].position, reverse=backwards)
+        together = heapq.merge(left, lost, key=lambda pair: pair[1].position, reverse=backwards) if lost else left
+        yield (
+            pair for pair in together if last < 0 or (pair[1].position < last if backwards else pair[1].position > last)
+        )
+
+    def _look_up(
+        self, keys: list[Hashable], gone: dict[Hashable, Item], backwards: bool
+    ) -> Iterator[list[tuple[Hashable, Item]]]:
+        """Look up all keys in `keys` except those in `gone`. Yields the keys with their items, in chunks."""
+        if not backwards:
+            keys.reverse()
+        try:
+            while keys:
+                part = keys[: -PART - 1 : -1]
+                del keys[-PART:]
+                present = [*map(self._items.get, part)]  # read these first, as in `_find`
+                found = zip(part, map(self._before.get, part, present), strict=True)
+                yield [(where, item) for where, item in found if item is not None and where not in gone]
+                yield_gil()
+        finally:
+            while keys:  # in steps, because freeing all keys at once takes a long time
+                del keys[-PART:]
+
+
+class _HasPairs(Protocol):
+    def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]: ...
+
+
+class FrozenPairs(ItemsView[Hashable, "Item"]):
+    """The items view of a `FrozenView` or a part of it. Unlike a plain `ItemsView`, it does not look up each key."""
+
+    _mapping: _HasPairs
+
+    @override
+    def __iter__(self) -> Iterator[tuple[Hashable, Item]]:
+        return self._mapping.pairs()
+
+    def __reversed__(self) -> Iterator[tuple[Hashable, Item]]:
+        return self._mapping.pairs(backwards=True)
+
+
+class FrozenViews(dict[int, "weakref.ref[FrozenView]"]):
+    """Every `FrozenView` of one map that is still being read."""
+
+    def begin(self, items: dict[Hashable, Item], plain: bool) -> FrozenView:
+        """Return a new `FrozenView`. The caller must check afterwards that no change was in progress."""
+        view = FrozenView(items, plain)
+        self[id(view)] = weakref.ref(view)
+        return view
+
+    def keep(self, where: Hashable, present: Item | None, following: Item | None) -> None:
+        """Make each `FrozenView` save the current item of a key that is about to change."""
+        stays = present is not None and following is not None and present.position == following.position
+        for number, reference in list(self.items()):
+            if (view := reference()) is None:
+                self.pop(number, None)
+            else:
+                view.keep(where, present, stays)
+
+
+def _delegate(name: str) -> Any:
+    return lambda self, *arguments: getattr(self.find(), name)(*arguments)
+
+
+class StandIn(dict[Any, Any]):
+    """A placeholder for a map that is currently unavailable. `find` blocks until it can return the real map, or raises
+    an error if the map is permanently unavailable."""
+
+    def __init__(self, find: Callable[[], dict[Any, Any]]) -> None:
+        super().__init__()
+        self.find = find
+
+    __getitem__ = _delegate("__getitem__")
+    __contains__ = _delegate("__contains__")
+    __iter__ = _delegate("__iter__")
+    __len__ = _delegate("__len__")
+    get = _delegate("get")
+    copy = _delegate("copy")
+
+
+class Overlay(dict[Hashable, "Item"]):
+    """The map with all changes of the current command. Readers use it while the changes are being moved to `items`."""
+
+    def __init__(self, items: dict[Hashable, Item], changed: Mapping[Hashable, Item | None]) -> None:
+        """`changed` maps each changed key to its new item, or to None if the key was removed."""
+        super().__init__()
+        self._items = items
+        self._changed = changed
+
+    @override
+    def get(self, key: Hashable, default: Any = None) -> Any:
+        item = self._changed[key] if key in self._changed else self._items.get(key)
+        return default if item is None else item
+
+    @override
+    def __getitem__(self, key: Hashable) -> Item:
+        item: Item | None = self.get(key)
+        if item is None:
+            raise KeyError(key)
+        return item
+
+    @override
+    def __contains__(self, key: object) -> bool:
+        return self.get(key) is not None
+
+    @override
+    def copy(self) -> dict[Hashable, Item]:
+        copied = self._items.copy()
+        for key, item in self._changed.items():
+            _put_in(copied, key, item)
+        return copied
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return iter(self.copy())
+
+    @override
+    def __len__(self) -> int:
+        return len(self.copy())
+
+
+class Hiding(Overlay):
+    """The map without the expired keys that the next log entry will remove."""
+
+    def __init__(self, items: dict[Hashable, Item], hidden: Iterable[Hashable]) -> None:
+        self.hidden: dict[Hashable, Item | None] = dict.fromkeys(hidden)
+        super().__init__(items, self.hidden)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._items) - len(self.hidden)
+
+
+class _Under(Mapping[Hashable, None]):
+    """Like `dict.fromkeys(keys)`, where `keys` are all keys with `prefix`. A real dict would be slow to build."""
+
+    def __init__(self, prefix: str, keys: list[Hashable]) -> None:
+        self._prefix = prefix
+        self._keys = keys
+
+    @override
+    def __getitem__(self, key: Hashable) -> None:
+        if type(key) is not str or not key.startswith(self._prefix):
+            raise KeyError(key)
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return iter(self._keys)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._keys)
+
+
+COPY_AT_ONCE = 100_000 if HAS_GIL else -1
+"""A map with at most this many keys is copied in one call, which takes a few milliseconds. Without the GIL (Python
+3.14t), other threads could change the map during the call, so even a small map is read through a `FrozenView`."""
+TRIES = 50
+"""How many times a reader tries to get a `FrozenView` before it copies the map."""
+
+
+def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
+    return tuple(map(call, functions))
+
+
+MakeItem: TypeAlias = Callable[[StoredKey, bytes, int, int], Item]
+
+
+def items_of(
+    parts: Iterable[Columns], make_item: MakeItem = Item, known: Mapping[Hashable, Item] = {}
+) -> dict[Hashable, Item]:
+    """Build a map from the rows of a state. Raises `EncodingError` if a key can't be decoded.
+
+    Items that are equal to those in `known` are shared with that map, which another thread may be changing.
+    """
+    items: dict[Hashable, Item] = {}
+    for columns in parts:
+        keys = _keys_in(columns)
+        shared: dict[int, int] = {}  # keys that were written together share one int, as they did then
+        revisions = map(shared.setdefault, columns.revisions, columns.revisions)
+        made = map(make_item, compact_keys(keys, columns.keys), columns.values, revisions, columns.positions)
+        if not known:
+            items.update(zip(keys, made, strict=True))
+            continue
+        for key, item in zip(keys, made, strict=True):
+            if (same := known.get(key)) is not None and same == item:
+                item = same
+                key = same.share_key(key)
+            items[key] = item
+    return items
+
+
+def _keys_in(columns: Columns) -> list[Hashable]:
+    """Return the canonical keys, or raise an `EncodingError` that names the row."""
+    try:
+        return canonical_keys(columns.keys)
+    except EncodingError:
+        for position, encoded in zip(columns.positions, columns.keys, strict=True):
+            try:
+                canonical_key(encoded)
+            except EncodingError as error:
+                raise EncodingError(f"{brief(encoded)}, in row {position}: {error}") from error
+        raise
+
+
+def by_actual_keys(items: dict[Hashable, Item], plain: bool) -> Mapping[Hashable, Item]:
+    """Return a mapping with the actual keys of a map that no longer changes. A dict of them would be slow if their
+    hashes collide, and with Python's option `-b` it would warn if it had both "x" and b"x"."""
+    return items if plain else FrozenView(items, plain=False)
+
+
+class KeyMap:
+    """The map, its revision, and the changes since the last `take_changes`."""
+
+    def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
+        self.items: dict[Hashable, Item] = {}
+        self.level = 1
+        self.weights = weights_at(self.level)
+        self.item_bytes = 0
+        """What the keys and values add to the size of the dict. `mirror` does not update this."""
+        self.quotas: QuotaTable | None = None
+        """None if the dict has no quotas, and in a partial copy."""
+        self.plain = True
+        """Whether every key is its own canonical key (see `equality`), so that `items` contains the actual keys."""
+        self.readable = self.items
+        """What readers use: `items` itself, an `Overlay` or a `StandIn`."""
+        self.key_index: KeyIndex | None = None
+        """The sorted keys, or None until a page of keys is requested."""
+        self.key_runs = KeyRuns(self.items)
+        self.revision = 0
+        self.settled = 0
+        self.applied_index = 0
+        self.coordination = CoordinationState(self.remove_all)
+        self._digest = StateDigest()
+        self.next_position = 1
+        """The position of the next new key in the insertion order."""
+        self._changes = Changes()
+        self._max_clear_events = max_clear_events
+        self._events: list[KeyChange] = []
+        self._earlier_events: list[Sequence[KeyChange]] = []  # chunks that precede `_events`; the last is a `Removal`
+        self._views = FrozenViews()
+        self._evicted: dict[Hashable, Item] = {}  # keys that leave `items` when the current operation becomes visible
+        self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
+        self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
+
+    # -- reading, for any thread ------------------------------------------------------------------------------------
+
+    @property
+    def shown_revision(self) -> int:
+        """The revision of the last change that readers see. `revision` is one ahead while a change is being applied."""
+        settled = self.settled
+        return self.revision if settled < 0 else settled
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item of a key, or None."""
+        return self.readable.get(key if type(key) is str else canonical_key_of(key))
+
+    def copy(self) -> Mapping[Hashable, Item]:
+        """Return a consistent snapshot of all items, in insertion order."""
+        while (view := self.frozen_view()) is None:
+            if (copied := self._copy()) is not None:
+                return copied
+        return view
+
+    def pairs(self) -> ItemsView[Hashable, Item]:
+        """Return all items in order. Only the thread that changes the map may call this, and only between changes.
+        Like `items`, the result may contain canonical keys instead of the actual ones (see `equality`)."""
+        return (self.frozen_view(hide=False) or self.items.copy()).items()
+
+    def frozen_view(self, *, hide: bool = True, if_small: bool = False) -> FrozenView | None:
+        """Return a `FrozenView` (rule 3), or None if every attempt found a change in progress.
+
+        With `hide`, the `FrozenView` leaves out the keys that are hidden from readers. A small map is quicker to copy,
+        so it gets a view only with `if_small`.
+        """
+        for _ in range(TRIES):
+            items = self.items
+            views = self._views
+            settled = self.settled
+            if len(items) <= COPY_AT_ONCE and not if_small:
+                return None
+            readable = self.readable
+            if type(readable) is StandIn:
+                readable = readable.find()
+            if (readable is items or type(readable) is Hiding) and self.revision == settled:
+                view = views.begin(items, self.plain)
+                if hide and isinstance(readable, Hiding):
+                    view.hide(readable.hidden)
+                # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`
+                # before it looks for views.
+                if self.revision == settled:
+                    return view
+            pause()
+        return None
+
+    def _copy(self) -> Mapping[Hashable, Item] | None:
+        """Copy the map, or return None if another thread has changed it meanwhile."""
+        readable = self.readable
+        try:
+            # Run all three from a single C call, so that other threads rarely run in between. They still can if there
+            # is no GIL, if `readable` is an `Overlay`, or if Python code compares the keys.
+            before, copied, after = _called(self._progress, readable.copy, self._progress)
+        except RecursionError:
+            raise
+        except RuntimeError:  # "dictionary changed size", because another thread ran
+            return None
+        if before[-1] is not readable or not all(map(is_, before, after)):
+            return None
+        return by_actual_keys(copied, self.plain)
+
+    def has_ended(self, key: Hashable, now_ms: int) -> bool:
+        """Whether the map has this canonical key, with a wall-clock deadline at or before this Unix time."""
+        item = self.items.get(key)
+        return item is not None and 0 < self.coordination.leases.wall_deadline(item.position) <= now_ms
+
+    def count(self) -> int:
+        """The number of keys."""
+        while True:
+            moves = self._moves
+            readable = self.readable
+            if type(readable) is Overlay and (view := self.frozen_view()) is not None:
+                return len(view)  # an `Overlay` copies the map to count its keys (rule 3)
+            count = len(readable)
+            if self._moves == moves and self.readable is readable:
+                return count
+
+    def withhold(self, find: Callable[[], dict[Any, Any]]) -> None:
+        """Make readers get the map from `find` until `reveal` is called. `find` may block until the map is ready, or
+        raise an error."""
+        self.readable = StandIn(find)
+
+    def reveal(self) -> None:
+        """Let readers use this map."""
+        self.readable = self.items
+
+    # -- changing ---------------------------------------------------------------------------------------------------
+
+    def _load_keys(self, items: dict[Hashable, Item], revision: int, next_position: int) -> None:
+        self.plain = tuple not in map(type, items)
+        self.settled = -1
+        self._replace_items(items)
+        self.revision = revision
+        self.settled = revision
+        self.next_position = next_position
+
+    def _replace_items(self, items: dict[Hashable, Item]) -> None:
+        """Replace the map with another one. Each `FrozenView` keeps the old map, which does not change any more."""
+        shown = self.readable is self.items
+        # Readers may still use the old map, so it can't be emptied. This list keeps its items from being freed at once.
+        old = [*self.items.values()]
+        self._views = FrozenViews()
+        self.items = items
+        if shown:
+            self.readable = items
+        self.key_runs = KeyRuns(items)
+        self.key_index = None
+        free(old)
+
+    def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
+        """Make changes that another map has made, as one change that leads to this revision."""
+        self.revision = revision
+        if changed:
+            self.show(changed, in_place=False)
+        self.settled = revision
+
+    def mirror_all(self, items: dict[Hashable, Item], revision: int) -> None:
+        """Like `mirror`, but replace all items."""
+        self._load_keys(items, revision, self.next_position)
+
+    def take_events(self) -> list[Sequence[KeyChange]]:
+        """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
+        parts = [*self._earlier_events, self._events]
+        self._earlier_events = []
+        self._events = []
+        return parts
+
+    def store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
+        """Store a value under one key, and return the revision."""
+        if type(key) is tuple:
+            self.plain = False
+        self.revision += 1
+        present = self.items.get(key)
+        item = self.make_item(present, key, encoded, value, keeps)
+        if self._evicted:
+            self.show({key: item}, in_place=True)
+            return self.revision
+        if self._views:
+            self._views.keep(key, present, item)
+        self.items[key] = item
+        if present is None and self.key_index is not None:
+            self._note([(key, encoded, True)])
+        return self.revision
+
+    def store_all(self, pairs: list[tuple[bytes, bytes]]) -> int:
+        """Store many pairs as one change, and return the revision."""
+        found = canonical_keys([key for key, _ in pairs])
+        self.revision += 1
+        self.show(self.make_items(found, pairs, repeat(self.revision)), in_place=True)
+        return self.revision
+
+    def _note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> None:
+        """Notify the index of keys that were added or removed (see `KeyIndex.note`)."""
+        if self.key_index is not None and not self.key_index.note(changes):
+            self.key_index = None
+
+    def make_item(self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
+        """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
+        `keeps`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
+        if self.quotas:
+            self.quotas.before_change(key, present)
+        if present is None:
+            stored = compact_key(key, encoded)
+            position = self.next_position
+            previous = None
+            written = 0
+            self.next_position = position + 1
+            self.item_bytes += self.weights.key(stored) + len(value)
+        else:
+            stored = present.stored_key
+            position = present.position
+            previous = present.value
+            written = present.revision
+            self.item_bytes += len(value) - len(previous)
+            if not keeps and self.coordination.leases.expiring:
+                self.coordination.leases.detach(position)
+            if self.coordination.queues.held and value != previous:
+                self.coordination.queues.overwritten(position)
+        change = KeyChange(position, stored, value, self.revision, previous, "set", written)
+        self._changes.rows.append(change)
+        self._events.append(change)
+        return Item(stored, value, self.revision, position)
+
+    def make_items(
+        self, keys: list[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
+    ) -> dict[Hashable, Item | None]:
+        """Make the items for many keys, like `make_item` but with fewer function calls."""
+        made: dict[Hashable, Item | None] = {}
+        items = self.items
+        position = self.next_position
+        expiring = self.coordination.leases.expiring
+        detach = self.coordination.leases.detach
+        held = self.coordination.queues.held
+        changes = []
+        added = 0
+        if self.quotas:
+            self.quotas.before_changes(keys, items)
+        for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
+            present = made.get(key) or items.get(key)
+            if present is None:
+                stored = compact_key(key, encoded)
+                at = position
+                previous = None
+                written = 0
+                position += 1
+                added += self.weights.key(stored) + len(value)
+            else:
+                stored = present.stored_key
+                at = present.position
+                previous = present.value
+                written = present.revision
+                added += len(value) - len(previous)
+                if expiring:
+                    detach(at)
+                if held and value != previous:
+                    self.coordination.queues.overwritten(at)
+            made[key] = Item(stored, value, revision, at)
+            changes.append(KeyChange(at, stored, value, revision, previous, "set", written))
+        self._changes.rows += changes
+        self._events += changes
+        self.next_position = position
+        self.item_bytes += added
+        return made
+
+    def remove(self, key: Hashable) -> Item | None:
+        """Remove one key, and return its item, or None if the key is absent."""
+        item = self.items.get(key)
+        if item is not None:
+            self.revision += 1  # increase the revision before changing the map: `copy` relies on that
+            if self._views:
+                self._views.keep(key, item, None)
+            del self.items[key]
+            if self.key_index is not None:
+                self._note([(key, item.key, False)])
+            self.note_removal(item)
+        return item
+
+    def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
+        """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
+        removed = self._pop_all(dict.fromkeys(keys))
+        self.coordination.forget_keys(item.position for item in paced(removed))
+        revision = self.revision
+        changes = [
+            KeyChange(item.position, item.stored_key, None, revision, item.value, kind, item.revision)
+            for item in paced(removed)
+        ]
+        self._changes.rows += changes
+        self._events += changes
+
+    def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
+        """Remove keys as one change, and return their items. The caller must record the change, and have
+        `coordination` forget the keys."""
+        self.revision += 1
+        if len(pending) >= MAX_QUEUED:
+            self.key_index = None  # rebuilding the index is faster than updating it for each key
+        at_rest = self._overlay(pending)
+        removed = [*map(self.items.pop, paced(pending))]
+        self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
+        self.readable = at_rest
+        self.item_bytes -= self.weights.weigh(removed)
+        if self.quotas:
+            for item in paced(removed):
+                self.quotas.before_removal(item)
+        return removed
+
+    def evict(self, victims: dict[Hashable, Item], size: int) -> None:
+        """Record that the current revision evicts keys. They stay in the map until its other changes become visible, or
+        until `show_evictions`. The caller has subtracted them from their quota. `size` includes their ttls, and none of
+        them is a job."""
+        leases = self.coordination.leases
+        self.item_bytes -= size
+        self._evicted |= victims
+        for item in paced(victims.values()):
+            if item.position in leases.expiring:
+                leases.detach(item.position)
+                self.item_bytes += self.weights.expiry  # `item_bytes` has no ttls
+            change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "expire", item.revision)
+            self._changes.rows.append(change)
+            self._events.append(change)
+
+    def show_evictions(self) -> None:
+        """Remove the keys that were evicted by a change that stores nothing."""
+        if self._evicted:
+            self.show({}, in_place=True)
+
+    def set_row(self, name: str, data: bytes | None) -> None:
+        """Record that a system row has changed, or has been removed."""
+        self._changes.system_rows[name] = data
+
+    def note_removal(self, item: Item) -> None:
+        """Record that the current revision removes the key of this item. This does not change the map."""
+        if self.quotas:
+            self.quotas.before_removal(item)
+        self.coordination.forget_keys((item.position,))
+        self.item_bytes -= self.weights.key(item.stored_key) + len(item.value)
+        change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "delete", item.revision)
+        self._changes.rows.append(change)
+        self._events.append(change)
+
+    def keys_under(self, prefix: str) -> list[str]:
+        """Return the str keys with this prefix, in insertion order."""
+        few = self.few_under(prefix)
+        return KeyRange(prefix).among(paced(self.items)) if few is None else few
+
+    def few_under(self, prefix: str) -> list[str] | None:
+        """Like `keys_under`, but return None if that would take a scan. Not for the map of a partial copy."""
+        keys = KeyRange(prefix)
+        self.key_runs.advance(self.next_position)
+        few = self.key_runs.within(keys, min(len(self.items) // INDEX_COST, FOUND_AT_ONCE), self.next_position)
+        if few is None:
+            return None
+        few.sort(key=attrgetter("position"))
+        return keys.among(map(key_in, few))
+
+    def remove_under(self, prefix: str) -> int:
+        """Remove all str keys with this prefix as one change. Returns how many were removed."""
+        found: list[Hashable] = [*self.keys_under(prefix)]
+        if found:
+            self.clear_keys(_Under(prefix, found), prefix)
+        return len(found)
+
+    def clear_keys(self, keys: Mapping[Hashable, None], prefix: str) -> None:
+        """Like `remove_all`, but with as little work per key as possible. All keys must begin with `prefix`."""
+        removed = self._pop_all(keys)
+        self.coordination.forget_cleared(map(attrgetter("position"), paced(removed)), len(removed))
+        self._changes.deleted += removed
+        self._add_removal_events(removed, prefix)
+
+    def _add_removal_events(self, removed: list[Item], prefix: str = "") -> None:
+        """Record for watches that the current revision deletes these items."""
+        self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
+        self._events = []
+
+    def advance_index(self) -> None:
+        """Bring the index a step closer to being usable by `few_in`. A step costs about as much as a scan of all keys,
+        or less. A small map needs no index."""
+        if len(self.items) > INDEX_COST**2:
+            index = self.key_index
+            if index is None:
+                index = KeyIndex(self.items)
+                self.key_index = index
+            index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
+
+    def few_in(self, keys: KeyRange) -> list[str] | None:
+        """Return the keys of a range in insertion order, or None if a full scan would be faster."""
+        index = self.key_index
+        most = len(self.items) // INDEX_COST
+        if index is None or not index.filled or index.queued > most:
+            return None
+        found = index.within(keys, most + 1, timeout=0.0)
+        if found is None or len(found) > most:
+            return None
+        return sorted(found, key=lambda key: self.items[key].position)
+
+    def show(self, pending: dict[Hashable, Item | None], *, in_place: bool) -> None:
+        """Let readers see all these changes at once, and move them to `items`. `in_place` means that none of them
+        removes a key. Evicted keys disappear at the same moment."""
+        self.plain = self.plain and tuple not in map(type, pending)
+        if self._evicted:
+            at_rest = self._overlay(dict.fromkeys(self._evicted) | pending)
+            for key in paced(self._evicted):
+                del self.items[key]
+            if self.key_index is not None:
+                self._note((key, item.key, False) for key, item in paced(self._evicted.items()))
+            self._evicted = {}
+        else:
+            at_rest = self._overlay(pending)
+        if in_place and self.key_index is None:
+            self.items.update(pending)  # type: ignore[arg-type]  # no value is None
+            self.readable = at_rest
+            return
+        for key, item in paced(pending.items()):
+            present = self.items.get(key)
+            _put_in(self.items, key, item)
+            changed = item or present
+            if changed is not None and (item is None or present is None or item.position != present.position):
+                self._note([(key, changed.key, item is not None)])
+        self.readable = at_rest
+
+    def _overlay(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
+        """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
+        to `readable` once the changes are in `items`."""
+        if self._views:
+            for key, item in paced(pending.items()):
+                self._views.keep(key, self.items.get(key), item)
+        at_rest = self.items if type(self.readable) is Hiding else self.readable  # a `StandIn` stays in place
+        if at_rest is self.items:
+            self.readable = Overlay(self.items, pending)
+            self._moves += 1
+        return at_rest
+
+
+def _put_in(items: dict[Hashable, Item], key: Hashable, item: Item | None) -> None:
+    """Store or remove a key in a map. A key that was removed and stored again goes to the end."""
+    present = items.get(key)
+    if present is not None and (item is None or item.position != present.position):
+        del items[key]
+    if item is not None:
+        items[key] = item

@@ -1,0 +1,77 @@
+"""`KeyRuns` finds the few keys under a prefix in a large map, without a scan.
+
+A `KeyIndex` could do the same, but it costs twenty times as much for each new key, so it is built only on demand. Every
+node can afford to keep its keys in sorted runs, and is then ready to clear a prefix, or to send it to a partial copy.
+
+Rules:
+
+1. Only the thread that changes the map may use this class, and only between changes.
+2. Writes are not slowed down. New keys are at the end of the map, and are taken from there a run at a time.
+3. A run never changes, so it may have keys that were removed since, or that a later run has, too. When those are the
+   majority, the runs are made anew.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Hashable, Iterator
+from itertools import islice
+
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+
+RUN = 4000
+"""How many keys are sorted in one step."""
+
+UNSORTED_MAX = 25 * RUN
+"""How many keys that are not in a run yet may be searched in one go."""
+
+
+class KeyRuns:
+    """The str keys of one map. Each method takes the position that the map's next new key will get."""
+
+    def __init__(self, items: dict[Hashable, Item]) -> None:
+        self._items = items
+        self._runs: list[tuple[str, ...]] = []
+        self._unsorted: list[Hashable] = []
+        self._taken = 0  # how many keys were taken from the map
+        self._position = 0  # keys from this position on have not been taken yet
+
+    def advance(self, next_position: int) -> bool:
+        """Sort another run, if there are enough new keys. Returns whether there may be more to do."""
+        if self._taken > 2 * len(self._items):  # rule 3
+            self._runs = []
+            self._unsorted = []
+            self._taken = 0
+            self._position = 0
+        if not self._unsorted:
+            if self._count_new(next_position) < RUN:
+                return False
+            self._unsorted = [*self._new_keys(next_position)]
+            self._taken = self._taken + len(self._unsorted)
+            self._position = next_position
+        self._runs.append(tuple(sorted([key for key in self._unsorted[-RUN:] if type(key) is str])))
+        del self._unsorted[-RUN:]
+        return True
+
+    def within(self, keys: KeyRange, most: int, next_position: int) -> list[Item] | None:
+        """Return the items of a range, in no particular order. Returns None if there may be more than `most`, or if too
+        many keys are not sorted yet."""
+        if len(self._unsorted) + self._count_new(next_position) > UNSORTED_MAX:
+            return None
+        first, behind = keys.bounds()
+        found = keys.among(self._unsorted) + keys.among(self._new_keys(next_position))
+        for run in self._runs:
+            if len(found) > most:
+                break
+            found += run[bisect_left(run, first) : None if behind is None else bisect_left(run, behind)]
+        if len(found) > most:
+            return None
+        return [item for item in map(self._items.get, dict.fromkeys(found)) if item is not None]
+
+    def _count_new(self, next_position: int) -> int:
+        return min(next_position - self._position, len(self._items))
+
+    def _new_keys(self, next_position: int) -> Iterator[Hashable]:
+        """Return the keys that have not been taken yet. If some of them were removed, older keys take their place."""
+        return islice(reversed(self._items), self._count_new(next_position))

@@ -1,0 +1,234 @@
+"""Applies the operations on streams and queues that store or remove keys. `queues` describes the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Hashable
+from itertools import takewhile
+from typing import TypeAlias
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.coordination import PIECE
+from replidict.fsm.key_map import KeyMap
+from replidict.fsm.outcomes import Item, KeyChange
+from replidict.fsm.queues import DIGITS, JobRecord, OtherEntries, Series, key_of, number_in
+from replidict.fsm.values.codec import encode_key
+from replidict.fsm.values.equality import canonical_key
+from replidict.runtime.long_work import paced
+
+OF_SERIES = frozenset(
+    {
+        cmd.Append,
+        cmd.PutJob,
+        cmd.PutUniqueJob,
+        cmd.TakeJob,
+        cmd.TakeLimitedJob,
+        cmd.TakeJobAs,
+        cmd.StartJob,
+        cmd.FinishJob,
+    }
+)
+"""After these operations, there is no need to call `adopt_new`."""
+
+
+def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
+    """Apply `AdoptEntries`."""
+    if op.prefix in keys.coordination.queues.series:
+        return False
+    # Keys are in insertion order, so those that were added after `empty_at` come last.
+    later = takewhile(lambda pair: pair[1].revision > op.empty_at, reversed(keys.items.items()))
+    found = [(number, item.position) for key, item in later if (number := number_in(op.prefix, key)) is not None]
+    keys.coordination.queues.begin(op.prefix, op.jobs, found)
+    return True
+
+
+def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
+    """Add new keys to the streams and queues that they belong to."""
+    for row in paced(rows):
+        if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
+            key = canonical_key(row.key)
+            item = keys.items.get(key)
+            if type(key) is str and item is not None and item.position == row.position:
+                keys.coordination.queues.adopt(key, row.position, keys.items)
+
+
+def next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Hashable] = ()) -> tuple[int, str]:
+    """Return the number and the key of the next entry in this stream or queue."""
+    number = series.last + 1
+    while (key := key_of(prefix, number)) in keys.items or key in pending:  # the program has stored this key itself
+        number += 1
+    return number, key
+
+
+def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
+    """Apply `Append`."""
+    series = keys.coordination.queues.begin(op.prefix, jobs=False)
+    number, key = next_entry(keys, op.prefix, series)
+    series, beyond = series.with_last(number, op.keep)
+    old = [each for n in beyond if (each := key_of(op.prefix, n)) in keys.items]
+    if len(old) > keys.coordination.limit:  # `keep` has been lowered
+        keys.clear_keys(dict.fromkeys(old), op.prefix)
+        old = []
+    if old:
+        keys.revision += 1
+        for each in old:
+            keys.note_removal(keys.items[each])
+        item = keys.make_item(None, key, encode_key(key), op.value)
+        keys.show({**dict.fromkeys(old), key: item}, in_place=False)
+    else:
+        keys.store(key, encode_key(key), op.value)
+    _note_entry(keys, op.prefix, series, keys.items[key])
+    return number
+
+
+def _note_entry(keys: KeyMap, prefix: str, series: Series, item: Item) -> None:
+    """Record the series of a stream to which `item` was appended."""
+    queues = keys.coordination.queues
+    queues.note(prefix, series._replace(since=item.position) if queues.has_level_4 and not series.since else series)
+
+
+def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
+    """Apply `PutJob` or `PutUniqueJob`."""
+    queues = keys.coordination.queues
+    series = queues.begin(op.prefix, jobs=True)
+    if type(op) is cmd.PutUniqueJob and (present := queues.named(op.prefix, op.unique)) is not None:
+        return present
+    number, key = next_entry(keys, op.prefix, series)
+    keys.store(key, encode_key(key), op.value)
+    _add_job(keys, op, series, number, keys.items[key].position)
+    return number
+
+
+def _add_job(keys: KeyMap, op: cmd.PutJob, series: Series, number: int, position: int) -> None:
+    queues = keys.coordination.queues
+    job = JobRecord(op.prefix, number, op.priority)
+    if type(op) is cmd.PutUniqueJob:
+        job.unique = op.unique
+    queues.note(op.prefix, Series(number, series.oldest, True, series.gaps, series.since or position))
+    queues.add(job, position, op.rest_ms)
+
+
+def finish_job(keys: KeyMap, op: cmd.FinishJob) -> cmd.Result:
+    """Apply `FinishJob`."""
+    key = canonical_key(op.key)
+    queues = keys.coordination.queues
+    item = keys.items.get(key)
+    queues.check_has(op.request, None if item is None else item.position)
+    queues.forget(queues.held[op.request], finished=True)
+    keys.remove(key)
+    return True
+
+
+def _position_of(keys: KeyMap, op: cmd.RetryJob | cmd.CancelJob | cmd.SetJobError) -> int | None:
+    """Return the position of the job that an operation names, or None if there is no such job."""
+    queues = keys.coordination.queues
+    item = keys.items.get(key_of(op.prefix, op.number))
+    queues.check_kind(op.prefix, jobs=True)
+    job = None if item is None else queues.jobs.get(item.position)
+    return item.position if item is not None and job is not None and job.prefix == op.prefix else None
+
+
+def retry_job(keys: KeyMap, op: cmd.RetryJob) -> cmd.Result:
+    """Apply `RetryJob`."""
+    position = _position_of(keys, op)
+    return position is not None and keys.coordination.queues.retry(position)
+
+
+def set_job_error(keys: KeyMap, op: cmd.SetJobError) -> cmd.Result:
+    """Apply `SetJobError`."""
+    position = _position_of(keys, op)
+    return position is not None and keys.coordination.queues.explain(position, op.attempts, op.error)
+
+
+def cancel_job(keys: KeyMap, op: cmd.CancelJob) -> cmd.Result:
+    """Apply `CancelJob`."""
+    return _position_of(keys, op) is not None and keys.remove(key_of(op.prefix, op.number)) is not None
+
+
+def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
+    """Apply `DestroyEntries`."""
+    queues = keys.coordination.queues
+    queues.check_kind(op.prefix, op.jobs)
+    _remove_entries(keys, op.prefix, op.numbers)
+    if op.last is None:
+        return False
+    series = queues.series.get(op.prefix)
+    if series is None:
+        return True
+    if not 0 <= series.last - op.last <= PIECE:  # it is negative if the series has been destroyed and created again
+        return False
+    _remove_entries(keys, op.prefix, [*range(op.last + 1, series.last + 1)])
+    if op.jobs and queues.indexes[op.prefix].total:  # a program has stored entries under unusual numbers
+        left = sorted(job.number for job in queues.jobs.values() if job.prefix == op.prefix)
+        _remove_entries(keys, op.prefix, left[:PIECE])
+        if len(left) > PIECE:
+            return False
+    queues.destroy(op.prefix)
+    return True
+
+
+def _remove_entries(keys: KeyMap, prefix: str, numbers: list[int]) -> None:
+    if found := [key for number in numbers if (key := key_of(prefix, number)) in keys.items]:
+        keys.remove_all(found)
+
+
+# -- within a transaction ---------------------------------------------------------------------------------------------
+
+EntryWrite: TypeAlias = cmd.Enqueue | cmd.ImportJob
+Pending: TypeAlias = dict[Hashable, Item | None]
+"""The changes of a transaction, which readers don't see yet: the new item of each key, or None for a removed key."""
+
+
+def check_entries(keys: KeyMap, writes: list[EntryWrite]) -> None:
+    """Raise `OtherEntries` if these writes use the prefix of a queue for a stream, or vice versa."""
+    kinds: dict[str, bool] = {}
+    for write in writes:
+        op = write.operation if isinstance(write, cmd.Enqueue) else write
+        jobs = not isinstance(op, cmd.Append)
+        keys.coordination.queues.check_kind(op.prefix, jobs)
+        if kinds.setdefault(op.prefix, jobs) != jobs:
+            raise OtherEntries.of(op.prefix, not jobs)
+
+
+def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
+    """Whether this write would store a new key now."""
+    if isinstance(write, cmd.ImportJob):
+        return False
+    op = write.operation
+    return not isinstance(op, cmd.PutUniqueJob) or keys.coordination.queues.named(op.prefix, op.unique) is None
+
+
+def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
+    """Apply writes that have passed `check_entries`, as part of the current revision."""
+    queues = keys.coordination.queues
+    removals = PIECE
+    for write in writes:
+        if isinstance(write, cmd.ImportJob):
+            _import_job(keys, write, pending)
+        elif adds_key(keys, write):
+            op = write.operation
+            series = queues.begin(op.prefix, jobs=isinstance(op, cmd.PutJob))
+            number, key = next_entry(keys, op.prefix, series, pending)
+            item = keys.make_item(None, key, encode_key(key), op.value)
+            pending[key] = item
+            if isinstance(op, cmd.PutJob):
+                _add_job(keys, op, series, number, item.position)
+                continue
+            # If `keep` has been lowered by more than a piece, later appends remove the rest.
+            series, beyond = series.with_last(number, op.keep, removals + 1)
+            removals -= max(len(beyond) - 1, 0)
+            for old in (key_of(op.prefix, each) for each in beyond):
+                if (present := pending.get(old, keys.items.get(old))) is not None:
+                    pending[old] = None
+                    keys.note_removal(present)
+            _note_entry(keys, op.prefix, series, item)
+
+
+def _import_job(keys: KeyMap, op: cmd.ImportJob, pending: Pending) -> None:
+    queues = keys.coordination.queues
+    item = pending.get(key_of(op.prefix, op.number))
+    if item is not None and item.position not in queues.jobs:
+        queues.begin(op.prefix, jobs=True)
+        job = JobRecord(op.prefix, op.number, op.priority, attempts=op.attempts, failed=op.failed)
+        job.unique = op.unique
+        job.error = op.error
+        queues.add(job, item.position, op.rest_ms)

@@ -1,0 +1,202 @@
+"""Predicts how much an operation adds to the size of the dict. This is needed only near the limit, or with quotas."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import NamedTuple, TypeAlias
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.coordination import PIECE
+from replidict.fsm.key_map import KeyMap
+from replidict.fsm.outcomes import compact_key
+from replidict.fsm.queue_operations import EntryWrite, next_entry
+from replidict.fsm.queues import DIGITS, JOB_BYTES, Series, is_numbered, key_of, text_bytes
+from replidict.fsm.transactions import incremented, planned
+from replidict.fsm.values.codec import encode_key
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.runtime.long_work import paced
+
+ADD_NOTHING = frozenset({
+    cmd.Delete, cmd.Pop, cmd.PopItem, cmd.Clear, cmd.Remove, cmd.Take, cmd.DeletePrefix,
+    cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock,
+    cmd.TakeJob, cmd.TakeLimitedJob, cmd.TakeJobAs, cmd.StartJob, cmd.GiveBackJob, cmd.EndAttempt, cmd.PassJob,
+    cmd.SetJobError, cmd.FinishJob, cmd.RetryJob, cmd.CancelJob, cmd.AdoptEntries, cmd.DestroyEntries,
+    cmd.CreateToken, cmd.UpdateToken, cmd.RevokeToken, cmd.RefusedWrite, cmd.CloseSession, cmd.SetQuota,
+})  # fmt: skip
+"""The operations that add no keys, values or ttls, so that a full dict never refuses them."""
+
+KeyGrowth: TypeAlias = dict[Hashable, tuple[int, int]]
+"""For each key of an operation: its net growth, and how much of that is for giving an existing key a ttl."""
+
+
+def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
+    """Return what an operation would do to the size if its conditions were met."""
+    if type(op) is cmd.Put:
+        key = canonical_key(op.key)
+        return {key: _growth_of_put(keys, key, op.key, op.value)}
+    if type(op) in ADD_NOTHING:
+        return {}
+    if type(op) is cmd.Update:
+        pairs = zip(paced(canonical_keys(op.named_keys())), op.items, strict=True)
+        found = {key: _growth_of_put(keys, key, encoded, value) for key, (encoded, value) in pairs}
+        if len(found) == len(op.items):  # otherwise it stores a key twice
+            return found
+    growth = Growth(keys)
+    growth.plan(op)
+    return growth.by_key()
+
+
+def _growth_of_put(keys: KeyMap, key: Hashable, encoded: bytes, value: bytes) -> tuple[int, int]:
+    """A fast path for the most common write, which stores one value without a ttl."""
+    item = keys.items.get(key)
+    if item is None:
+        return _weigh_new_key(keys, key, encoded) + len(value), 0
+    return len(value) - len(item.value) - keys.weights.expiry * (item.position in keys.coordination.leases.expiring), 0
+
+
+def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
+    """Return the size of a new key without its value. If it is named like an entry of a queue, it becomes a job."""
+    size = keys.weights.key(compact_key(key, encoded))
+    queues = keys.coordination.queues.indexes
+    return size + JOB_BYTES if queues and type(key) is str and key[:-DIGITS] in queues and is_numbered(key) else size
+
+
+def total_of(growth: KeyGrowth) -> tuple[int, int]:
+    """Add up the growth of all keys."""
+    added = 0
+    for_ttls = 0
+    for size, for_ttl in growth.values():
+        added += size
+        for_ttls += for_ttl
+    return added, for_ttls
+
+
+class _Cost(NamedTuple):
+    """What one key adds to the size."""
+
+    key: int
+    """The part that stays when the key gets another value."""
+    value: int
+    expires: bool
+
+
+class Growth:
+    """Works out what an operation would do to the size if its conditions were met. This changes nothing."""
+
+    def __init__(self, keys: KeyMap) -> None:
+        self._keys = keys
+        self._queues = keys.coordination.queues
+        self._planned: dict[Hashable, _Cost | None] = {}  # None for a removed key
+        self._series: dict[str, Series] = {}
+        self._names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
+
+    def by_key(self) -> KeyGrowth:
+        """Return the growth of each key."""
+        found = {}
+        for key, after in paced(self._planned.items()):
+            before = self._stored(key)
+            gets_ttl = before and after and after.expires and not before.expires
+            found[key] = self._weigh(after) - self._weigh(before), self._keys.weights.expiry if gets_ttl else 0
+        return found
+
+    def plan(self, op: cmd.Operation, expires: bool = False) -> None:
+        """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""
+        if isinstance(op, cmd.Dated):
+            expires = op.ttl_ms is not None
+            if self._keys.has_ended(key := canonical_key(op.key), op.now_ms):
+                self._planned[key] = None
+        match op:
+            case cmd.Fenced():
+                self.plan(op.operation)
+            case cmd.Expiring():
+                self.plan(op.operation, _expires(op))
+            case cmd.Put() | cmd.Add() | cmd.SetDefault() | cmd.CompareAndSet() | cmd.Replace():
+                self._store(canonical_key(op.key), op.key, op.value, expires)
+            case cmd.Update(items):
+                for key, (encoded, value) in zip(paced(canonical_keys(op.named_keys())), items, strict=True):
+                    self._store(key, encoded, value, False)
+            case cmd.Increment():
+                key = canonical_key(op.key)
+                item = self._keys.items[key] if self._present(key) else None
+                if isinstance(total := incremented(op, None if item is None else item.value), bytes):
+                    self._store(key, op.key, total, True if item is None and op.needs_time() else None)
+            case cmd.Expire():
+                if op.ttl_ms is not None and (cost := self._present(key := canonical_key(op.key))):
+                    self._planned[key] = cost._replace(expires=True)
+            case cmd.Append() | cmd.PutJob():
+                self._add_entry(op, None)
+            case cmd.Transact():
+                self._transact(op)
+            case _:
+                assert type(op) in ADD_NOTHING, f"the growth of {type(op).__name__} is unknown"
+
+    def _transact(self, op: cmd.Transact) -> None:
+        steps = planned(op, self._keys.items)
+        if isinstance(steps, bytes):
+            return
+        for key, encoded, value, expiring, keeps in paced(steps):
+            if value is None:
+                self._planned[key] = None
+            else:
+                self._store(key, encoded, value, None if keeps else expiring is not None and _expires(expiring))
+        self._add_entries(write for write in paced(op.writes) if isinstance(write, EntryWrite))
+
+    def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
+        removals = PIECE  # as in `queue_operations.add_entries`
+        for write in writes:
+            if isinstance(write, cmd.Enqueue):
+                removals -= max(self._add_entry(write.operation, removals + 1) - 1, 0)
+                continue
+            key = key_of(write.prefix, write.number)
+            item = self._keys.items.get(key)
+            cost = self._planned.get(key)
+            if cost and (item is None or item.position not in self._queues.jobs):
+                job = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
+                self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job)
+
+    def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
+        """Record a new job or stream entry. Returns how many old entries `keep` removes."""
+        is_job = isinstance(op, cmd.PutJob)
+        self._queues.check_kind(op.prefix, is_job)
+        unique = op.unique if isinstance(op, cmd.PutUniqueJob) else None
+        if unique is not None:
+            named = self._queues.named(op.prefix, unique)
+            if (op.prefix, unique) in self._names or (named is not None and self._present(key_of(op.prefix, named))):
+                return 0
+            self._names.add((op.prefix, unique))
+        series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
+        number, key = next_entry(self._keys, op.prefix, series, self._planned)
+        fixed = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
+        self._planned[key] = _Cost(fixed, len(op.value), False)
+        keep = op.keep if isinstance(op, cmd.Append) else None
+        self._series[op.prefix], beyond = series.with_last(number, keep, most_removed or number)
+        self._planned.update((key_of(op.prefix, each), None) for each in paced(beyond))
+        return len(beyond)
+
+    def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:
+        """Record a new value. If `expires` is None, the key keeps its ttl or lease."""
+        present = self._present(key)
+        if present is None:
+            present = _Cost(_weigh_new_key(self._keys, key, encoded), 0, False)
+        self._planned[key] = _Cost(present.key, len(value), present.expires if expires is None else expires)
+
+    def _present(self, key: Hashable) -> _Cost | None:
+        return self._planned[key] if key in self._planned else self._stored(key)
+
+    def _stored(self, key: Hashable) -> _Cost | None:
+        item = self._keys.items.get(key)
+        if item is None:
+            return None
+        job = self._queues.jobs.get(item.position)
+        fixed = self._keys.weights.key(item.stored_key) + (0 if job is None else JOB_BYTES + job.text_bytes)
+        return _Cost(fixed, len(item.value), item.position in self._keys.coordination.leases.expiring)
+
+    def _weigh_key(self, key: Hashable, encoded: bytes) -> int:
+        return self._keys.weights.key(compact_key(key, encoded))
+
+    def _weigh(self, cost: _Cost | None) -> int:
+        return 0 if cost is None else cost.key + cost.value + self._keys.weights.expiry * cost.expires
+
+
+def _expires(op: cmd.Expiring) -> bool:
+    return op.ttl_ms is not None or op.lease is not None

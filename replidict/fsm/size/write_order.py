@@ -1,0 +1,107 @@
+"""`WriteOrder` keeps items in the order in which a quota evicts them: by revision, and then by position.
+
+It takes one pointer for each item. A `SortedKeyList` would also keep a sort key for each, which takes eight times that.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from itertools import chain
+from operator import attrgetter
+
+from replidict.fsm.outcomes import Item
+from replidict.runtime.long_work import keep_alive, paced
+
+RUN = 1000
+"""A run with more items is split."""
+
+_rank = attrgetter("revision", "position")
+
+
+class WriteOrder:
+    """A sorted set of items, stored as consecutive runs."""
+
+    def __init__(self) -> None:
+        self._runs: list[list[Item]] = [[]]
+        self._bounds: list[tuple[int, int]] = []  # the lowest rank that belongs to each run but the first
+
+    def __iter__(self) -> Iterator[Item]:
+        return chain.from_iterable(self._runs)
+
+    def add_all(self, items: list[Item]) -> None:
+        """Add items that are not in the set, in any order."""
+        if len(items) == 1:
+            self._add(items[0])
+            return
+        for part in _in_order(items):
+            last = self._runs[-1]
+            if last and _rank(part[0]) < _rank(last[-1]):
+                for item in part:
+                    self._add(item)
+            elif len(last) + len(part) <= RUN:
+                last += part
+            else:
+                self._runs.append(part)
+                self._bounds.append(_rank(part[0]))
+
+    def _add(self, item: Item) -> None:
+        rank = _rank(item)
+        at = len(self._bounds)
+        run = self._runs[at]
+        if run and _rank(run[-1]) < rank:
+            run.append(item)
+        else:
+            at = bisect_right(self._bounds, rank)
+            run = self._runs[at]
+            insort(run, item, key=_rank)
+        if len(run) > RUN:
+            self._runs[at : at + 1] = run[: RUN // 2], run[RUN // 2 :]
+            self._bounds.insert(at, _rank(run[RUN // 2]))
+
+    def discard(self, item: Item) -> bool:
+        """Remove an item. Returns whether it was in the set."""
+        at = 0
+        index = 0
+        run = self._runs[0]
+        if not run or run[0] is not item:
+            rank = _rank(item)
+            at = bisect_right(self._bounds, rank)
+            run = self._runs[at]
+            index = bisect_left(run, rank, key=_rank)
+            if index == len(run) or _rank(run[index]) != rank:
+                return False
+        self._delete(at, index, 1)
+        return True
+
+    def remove_all(self, items: list[Item]) -> None:
+        """Remove items that are in the set, given in its order. This is fastest if they are the oldest."""
+        done = 0
+        while done < len(items):
+            count = min(len(items) - done, len(self._runs[0]))
+            if self._runs[0][count - 1] is not items[done + count - 1]:
+                for item in paced(items[done:]):
+                    self.discard(item)
+                return
+            self._delete(0, 0, count)
+            done += count
+
+    def _delete(self, at: int, index: int, count: int) -> None:
+        del self._runs[at][index : index + count]
+        if not self._runs[at] and self._bounds:
+            del self._runs[at], self._bounds[max(at - 1, 0)]
+
+
+def _in_order(items: Collection[Item]) -> Iterator[list[Item]]:
+    """Sort items, and yield them as runs. Sorting a million in one call would hold the GIL for too long."""
+    groups: dict[int, list[Item]] = defaultdict(list)
+    for item in paced(items):
+        groups[item.revision // RUN].append(item)
+    for group in map(groups.pop, sorted(groups)):
+        group.sort(key=attrgetter("position"))
+        group.sort(key=attrgetter("revision"))  # two stable sorts are faster than one by tuples
+        for start in range(0, len(group), RUN):
+            if len(items) > RUN:
+                keep_alive()
+            yield group[start : start + RUN]

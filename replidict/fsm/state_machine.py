@@ -1,0 +1,796 @@
+"""The replicated state machine. `apply(index, command)` applies one log entry, and returns its outcome.
+
+Rules:
+
+1. Deterministic: no clock, no randomness, no I/O. Two state machines that have applied the same entries have the same
+   state.
+2. A refused operation is reported in its result, which depends on the log alone. Any other failure stops the node: an
+   unknown command, an error in the program's codec, or running out of memory. If the node skipped the change, it would
+   diverge from the other nodes.
+3. Exactly once (thesis 6.3): if the log contains a batch twice, only the first copy is applied. The second one
+   returns the results of the first.
+4. Each change is also recorded as rows for the state table, and as events for watches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, Protocol
+
+import msgspec
+
+from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError
+from replidict.fsm import commands as cmd
+from replidict.fsm import outcomes, queue_operations, term_ids
+from replidict.fsm.access import guard
+from replidict.fsm.access.tokens import TokenRecord
+from replidict.fsm.access.work import BATCH_WORK, work_of
+from replidict.fsm.clock import LATEST
+from replidict.fsm.coordination import PIECE, CoordinationState, SystemRows
+from replidict.fsm.digest import NoDigest, StateDigest
+from replidict.fsm.key_map import Hiding, KeyMap, MakeItem, items_of
+from replidict.fsm.leases import LoadedDeadlines
+from replidict.fsm.locks import OtherKind
+from replidict.fsm.outcomes import (
+    MAX_CLEAR_EVENTS,
+    BatchApplied,
+    Changes,
+    Item,
+    KeyChange,
+    Outcome,
+    Refusal,
+    Session,
+    SessionOpened,
+    answer_without_applying,
+    in_columns,
+)
+from replidict.fsm.queues import OtherEntries
+from replidict.fsm.size.eviction import Evictor, OverQuota
+from replidict.fsm.size.growth import growth_of
+from replidict.fsm.size.limit import LIMIT_ROW, MOST_GROWTH, SizeLimit, decode_limit
+from replidict.fsm.size.quotas import QuotaTable
+from replidict.fsm.size.total import size_of
+from replidict.fsm.size.weights import weights_at
+from replidict.fsm.transactions import conflicts, conflicts_under, incremented, transact, transact_under
+from replidict.fsm.values.codec import Codec, FaithfulCodec, is_portable
+from replidict.fsm.values.custom_codec import LABEL_LEVEL
+from replidict.fsm.values.equality import Malformed, canonical_key, canonical_keys, equal
+from replidict.runtime.long_work import keep_alive, paced
+from replidict.version import LEVEL
+
+_LEVEL_BYTES = msgspec.msgpack.encode
+_LEVEL = msgspec.msgpack.Decoder(int)
+
+SETTINGS = ("level", term_ids.ROW, "fully_labelled", LIMIT_ROW)
+"""The system rows that even a copy without any keys needs."""
+
+
+class ReplacedState(Protocol):
+    """The parts of a running state machine whose memory a `LoadedState` can share."""
+
+    items: dict[Hashable, Item]
+    coordination: CoordinationState
+
+
+class LoadedState:
+    """The state of a snapshot or a node's file, ready for `StateMachine.restore`. Building it is the slow part of
+    loading, and any thread can do that."""
+
+    def __init__(
+        self,
+        rows: Iterable[tuple[int, bytes, bytes, int]],
+        sessions: Iterable[tuple[int, Session]],
+        *,
+        index: int,
+        revision: int,
+        next_position: int,
+        system_rows: Iterable[tuple[str, bytes]] = (),
+        make_item: MakeItem = Item,
+        replaces: ReplacedState | None = None,
+        has_digest: bool = True,
+    ) -> None:
+        """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
+        rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded.
+
+        What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
+        Without `has_digest`, nothing is hashed, and the digest of this state and of all later ones is empty.
+        """
+        self.index = index
+        self.revision = revision
+        self.next_position = next_position
+        self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
+        self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
+        self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
+        deadlines = LoadedDeadlines()
+        self.deadlines = deadlines
+        known = replaces.coordination.leases.expiring if replaces else {}
+        self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
+        self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
+        self.level = _level_in(self.other_rows)
+        self.item_bytes = weights_at(self.level).weigh(self.items.values())
+
+    def digest(self) -> bytes:
+        """Return the digest of the state."""
+        return self.hashes.with_counters(self.revision, self.next_position)
+
+
+class StateMachine(KeyMap):
+    """The map, its revision, the open sessions, and the cluster's feature level."""
+
+    def __init__(self, codec: Codec, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
+        super().__init__(max_clear_events)
+        self.sessions: dict[int, Session] = {}
+        self.term_ids = term_ids.TermIds()
+        self.size_limit: SizeLimit | None = None
+        self.refused_as_full = 0
+        """How many operations this node has seen the limit refuse."""
+        # The dict's limit if the current batch may reach it, or else the quotas. With None, growth is not checked.
+        self._limited_by: SizeLimit | QuotaTable | None = None
+        self._evictor = Evictor(self)
+        self.system_rows = SystemRows({}, self.coordination.leases)
+        """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
+        self.digested = (0, b"")
+        """The last index for which the digest was computed, and the digest."""
+        self._codec = codec
+        self._fully_labelled = False
+        self._acting_for: str | None = None  # the id of the token whose operation is being performed
+        self._token_work = 0  # the `work_of` of the operations of tokens since the last `take_changes`
+        self.hidden: list[Hashable] = []
+        """The keys that are hidden from readers, because a `Tick` will remove them."""
+        self._retimed: list[Hashable] = []
+        self._too_many_due = (0, 0)  # the index and time for which `hide_expired` last found more than a piece
+        self.hidden_by = 0
+        """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
+
+    @property
+    def max_bytes(self) -> int | None:
+        """The limit on the size of the dict, or None if there is none. Any thread may read this."""
+        limit = self.size_limit
+        return None if limit is None else limit.bytes
+
+    def is_fully_labelled(self) -> bool:
+        """Whether every value of a custom codec has a label, because nothing was written before labels were."""
+        return self._fully_labelled
+
+    # -- changing ---------------------------------------------------------------------------------------------------
+
+    def restore(self, state: LoadedState) -> None:
+        """Replace the whole state. The state machine takes ownership of `state`, and does not copy it."""
+        self._show_hidden()
+        self._load_keys(state.items, state.revision, state.next_position)
+        self.item_bytes = state.item_bytes
+        self.sessions = state.sessions
+        self.use_settings(state.other_rows)
+        self.coordination.load(state.other_rows, state.deadlines, self.items)
+        self._evictor.load(state.other_rows)
+        self.system_rows = SystemRows(state.other_rows, self.coordination.leases)
+        for sizes in self.coordination.tokens.sessions.values():
+            sizes.update({number: _kept_by(self.sessions[number]) for number in sizes if number in self.sessions})
+        self.applied_index = state.index
+        self._changes = Changes()
+        self.take_events()
+        self._digest = state.hashes
+        self.digest()
+
+    def use_settings(self, rows: Mapping[str, bytes]) -> None:
+        """Take over the `SETTINGS` among these system rows."""
+        self.level = _level_in(rows)
+        self.weights = weights_at(self.level)
+        self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
+        self._fully_labelled = "fully_labelled" in rows
+        self.size_limit = decode_limit(rows[LIMIT_ROW]) if LIMIT_ROW in rows else None
+        self.coordination.use_level(self.level)
+
+    def skip_to(self, revision: int) -> None:
+        """Set the revision. The next change gets `revision + 1`. Call `take_changes` first."""
+        self.revision = revision
+        self.settled = revision
+        self._changes = Changes()
+        self.digest()
+
+    def take_changes(self) -> Changes:
+        """Return the changes since the last call."""
+        taken = self._changes
+        self._token_work = 0
+        taken.index = self.applied_index
+        taken.revision = self.revision
+        taken.next_position = self.next_position
+        taken.keys = len(self.items)
+        taken.session_count = len(self.sessions)
+        coordination = self.coordination
+        if (
+            coordination.dirty
+            or coordination.leases.replaced
+            or coordination.queues.dirty_jobs
+            or coordination.changed_earlier
+        ):
+            taken.system_rows.update(coordination.changed_rows)
+            taken.requests = tuple(coordination.requests)
+            coordination.dirty.clear()
+            coordination.queues.dirty_jobs.clear()
+            coordination.requests.clear()
+            coordination.changed_earlier.clear()
+        if self._retimed:
+            taken.retimed = tuple(self._retimed)
+            self._retimed = []
+        taken.digest = partial(self._digest_at, self.applied_index)
+        self._digest.follow(taken, self.system_rows)
+        if taken.system_rows:
+            self.system_rows.follow(taken.system_rows)
+        taken.system_row_count = self.system_rows.count
+        self._changes = Changes()
+        return taken
+
+    @property
+    def has_many_changes(self) -> bool:
+        """Whether so much has changed since the last `take_changes` that the node should attend to its other work
+        before it applies more entries. For a token, work that changes nothing counts too."""
+        if self._token_work >= BATCH_WORK // 2:
+            return True
+        coordination = self.coordination
+        named = len(coordination.dirty) + len(coordination.leases.replaced) + len(coordination.queues.dirty_jobs)
+        return len(self._changes.rows) + named >= PIECE
+
+    def digest(self) -> bytes:
+        """Return the digest of the state. Call `take_changes` first."""
+        made = self._digest.with_counters(self.revision, self.next_position)
+        self.digested = (self.applied_index, made)
+        return made
+
+    def digest_is_slow(self) -> bool:
+        """Whether `digest` would take a long time now, because many keys have just changed."""
+        return self._digest.behind
+
+    def _digest_at(self, index: int) -> bytes:
+        return self.digest() if index == self.applied_index else b""
+
+    def apply(self, index: int, command: bytes) -> Outcome:
+        """Apply the entry at `index`, which must be `applied_index + 1`.
+
+        Raises `StorageError` if that fails on this machine (rule 2). The state machine must not be used afterwards.
+        """
+        try:
+            if self.hidden and cmd.changes_state(command) and not cmd.is_tick(command):
+                # The `Tick` was lost when the leader changed. This entry may extend the ttl of a hidden key, so show
+                # them all again.
+                self._show_hidden()
+            outcome: Outcome = None
+            match cmd.decode_at(index, command):
+                case cmd.Batch() as batch:
+                    limit = self.size_limit
+                    most = MOST_GROWTH * len(command)
+                    self._limited_by = limit if limit and size_of(self) + most > limit.bytes else self.quotas
+                    outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
+                case cmd.OpenTokenSession(nonce, token_id):
+                    if token_id in self.coordination.tokens.by_id:
+                        self._open_session(index, token_id)
+                        outcome = SessionOpened(nonce, index)
+                case cmd.OpenSession(nonce):
+                    self._open_session(index, None)
+                    outcome = SessionOpened(nonce, index)
+                case cmd.BeginTerm(term_id):
+                    self._changes.system_rows[term_ids.ROW] = self.term_ids.begin(index, term_id)
+                case cmd.RaiseLevel(level, identity):
+                    self._raise_level(level, identity)
+                case cmd.SetLimits(members):
+                    self.size_limit = SizeLimit.of(members, size_of(self)) if members else None
+                    self._changes.system_rows[LIMIT_ROW] = cmd.encode(self.size_limit) if members else None
+                case cmd.Tick() as tick:
+                    self.coordination.tick(tick)
+                    self._show_hidden()
+                    if self.quotas:
+                        self._evictor.drain(self.quotas)
+                    for token in self.coordination.tokens.expired():
+                        self._end_token(token, "has expired")
+            self.applied_index = index
+            self.settled = self.revision
+            self._changes.bytes += len(command)
+            return outcome
+        except StorageError:
+            raise
+        except Exception as error:
+            raise StorageError(
+                f"entry {index} of the log could not be applied here: "
+                f"{f'{type(error).__name__}: {error}'.removesuffix(': ')}. This node has stopped, so as not to differ "
+                "from the others, which may have done it. Find out what is different here (memory, settings, codec), "
+                "then open it again: what was acknowledged is there"
+            ) from error
+
+    def hide_expired(self, milliseconds: int) -> bool:
+        """Hide the keys that the next log entry will remove. That entry is a `Tick` with the time `milliseconds`.
+        Returns whether any keys are hidden.
+
+        Nothing is hidden if the `Tick` will leave something overdue, because readers must then wait for later entries
+        anyway, or if it will also evict keys. If another change is applied before the `Tick`, readers see these keys
+        again.
+        """
+        if milliseconds > self.hidden_by and not self.coordination.draining:
+            if self.readable is not self.items and type(self.readable) is not Hiding:
+                return False
+            if self._too_many_due == (self.applied_index, milliseconds):
+                return False
+            keys, *_, is_last = self.coordination.due(milliseconds)
+            if not is_last:
+                self._too_many_due = (self.applied_index, milliseconds)
+                return False
+            if keys:
+                self.hidden_by = milliseconds
+                self.hidden = keys
+                self._note((key, self.items[key].key, False) for key in keys)
+                self.readable = Hiding(self.items, keys)
+        return self.hidden_by > 0
+
+    def _show_hidden(self) -> None:
+        """Make the hidden keys visible to readers again, unless they have been removed."""
+        keys = self.hidden
+        self.hidden = []
+        self.hidden_by = 0
+        if type(self.readable) is Hiding:
+            self.readable = self.items
+        self._note((key, self.items[key].key, True) for key in keys if key in self.items)
+
+    def _raise_level(self, level: int, identity: str) -> None:
+        if level > LEVEL:
+            raise StorageError(
+                f"the cluster has gone on to feature level {level}, and this release of replidict knows {LEVEL}: "
+                "this node has stopped. Upgrade replidict here and open it again; nothing is lost"
+            )
+        # A session may have a batch without labels on its way, even though the dict is still empty.
+        if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
+            self._fully_labelled = True
+            self._changes.system_rows["fully_labelled"] = msgspec.msgpack.encode(True)
+        if level > self.level:
+            self.level = level
+            if self.weights != weights_at(level):
+                self.weights = weights_at(level)
+                self.item_bytes = self.weights.weigh(self.items.values())
+            self.coordination.use_level(level)
+            self._evictor.recount()
+            self._changes.system_rows["level"] = _LEVEL_BYTES(level)
+            if identity:
+                self._changes.system_rows["identity"] = identity.encode()
+
+    def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
+        session = self.sessions.get(batch.session)
+        if session is None:
+            return Refusal.NO_SESSION
+        if batch.sequence != session.sequence + 1:
+            return answer_without_applying(session, batch)
+        operations = batch.operations
+        rows = self._changes.rows
+        done = len(rows)
+        coordination = self.coordination
+        coordination.begin_batch()
+        if (token_id := coordination.tokens.owners.get(batch.session)) is not None:
+            results = self._perform_for(coordination.tokens.by_id[token_id], operations)
+        elif coordination.clock.deadlines and coordination.has_overdue:
+            results = self._perform_with_overdue(operations, self._perform)
+        elif len(operations) == 1:
+            results = [self._perform(operations[0])]
+        else:
+            together = self._put_all(operations) if self._limited_by is None else None
+            results = together or [*map(self._perform, paced(operations))]
+        if coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
+            queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
+        if batch.session not in self.sessions:  # the batch has closed it
+            return results
+        replies: tuple[tuple[int, list[Any]], ...] = ((batch.sequence, results),)
+        if batch.acknowledged < session.sequence:
+            replies = (*[reply for reply in session.replies if reply[0] > batch.acknowledged], *replies)
+        session = Session(batch.sequence, index, replies)
+        del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
+        self.sessions[batch.session] = session
+        self._changes.sessions[batch.session] = session
+        if token_id is not None:
+            self._limit_results(token_id, batch.session)
+        return results
+
+    def _open_session(self, index: int, token_id: str | None) -> None:
+        """Open a session. If there are too many, close the least recently used one that has the same token, or none."""
+        tokens = self.coordination.tokens
+        tokens.forget_session(index)
+        session = Session(0, index, ())
+        self.sessions[index] = session
+        self._changes.sessions[index] = session
+        if token_id is None:
+            while len(self.sessions) - len(tokens.owners) > outcomes.max_sessions(self.level):
+                self._close_session(next(each for each in self.sessions if each not in tokens.owners))
+        else:
+            tokens.add_session(index, token_id)
+            if len(tokens.sessions[token_id]) > guard.SESSIONS_MAX:
+                self._close_session(min(tokens.sessions[token_id], key=self._last_use))
+
+    def _last_use(self, session: int) -> tuple[int, int]:
+        return self.sessions[session].used if session in self.sessions else 0, session
+
+    def _close_session(self, session: int) -> bool:
+        self.coordination.tokens.forget_session(session)
+        if self.sessions.pop(session, None) is None:
+            return False
+        self._changes.sessions[session] = None
+        return True
+
+    def _perform_with_overdue(
+        self, operations: list[cmd.Operation], perform: Callable[[cmd.Operation], cmd.Result]
+    ) -> list[cmd.Result]:
+        """Perform operations while keys may be overdue. Those that an operation names expire first."""
+        coordination = self.coordination
+        results = []
+        expiring = len(coordination.leases.expiring)
+        for operation in paced(operations):
+            try:
+                keys = canonical_keys(operation.named_keys())
+            except Malformed:
+                keys = []  # the operation will be refused
+            coordination.expire_overdue(self.items[key].position for key in keys if key in self.items)
+            results.append(perform(operation))
+        # Remove as many overdue keys as the batch has added, so that no writer can make the backlog grow for ever.
+        added = max(len(coordination.leases.expiring) - expiring, 0)
+        overdue = coordination.clock.keys.due(coordination.clock.now)
+        coordination.expire_overdue(position for _, position in islice(overdue, added))
+        return results
+
+    def _perform(self, operation: cmd.Operation, checks: guard.TokenGuard | None = None) -> cmd.Result:
+        """Perform one operation. Every operation checks its arguments before it changes anything, so a refused
+        operation changes nothing."""
+        try:
+            if checks is not None:
+                return self._perform_guarded(operation, checks)
+            if self._limited_by is not None and type(operation) is not cmd.AsToken:
+                return self._perform_within_limits(operation)
+            return _PERFORM[type(operation)](self, operation)
+        except Malformed as refused:
+            return f"EncodingError: {refused}"
+        except DictFull as refused:
+            self.refused_as_full += 1
+            return f"DictFull: {refused}"
+        except (AccessDenied, LeaseLost, OtherKind, OtherEntries) as refused:
+            return f"{type(refused).__name__}: {refused}"
+
+    def _perform_within_limits(self, op: cmd.Operation) -> cmd.Result:
+        """Perform an operation if it fits into the quotas and the dict's limit, and evict keys to make it fit."""
+        quotas = self.quotas
+        growth = growth_of(self, op)
+        evictions = []
+        if quotas and growth:
+            access = None if self._acting_for is None else self.coordination.tokens.by_id[self._acting_for].access
+            try:
+                evictions = self._evictor.plan(quotas, growth, access)
+            except OverQuota as refused:
+                if self._may_write(op):
+                    return f"DictFull: {refused}"
+        if type(self._limited_by) is SizeLimit:
+            op = self._limited_by.admit(self, op, growth, sum(freed for _, _, freed, _ in evictions), self._may_write)
+        if quotas and evictions:
+            quotas.make_room = partial(self._evictor.evict, evictions, self.revision)
+        try:
+            return _PERFORM[type(op)](self, op)
+        finally:
+            if quotas:
+                quotas.settle(self.items)
+
+    def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
+        had_one = self._evictor.set_quota(op)
+        self._limited_by = self._limited_by or self.quotas
+        return had_one
+
+    def _may_write(self, op: cmd.Operation) -> bool:
+        """Whether the conditions of an operation are met. Raises `LeaseLost` if its lock or lease is gone."""
+        match op:
+            case cmd.DatedAdd() if self.has_ended(canonical_key(op.key), op.now_ms):
+                return True
+            case cmd.Add() | cmd.SetDefault():
+                return canonical_key(op.key) not in self.items
+            case cmd.Replace():
+                present = self.items.get(canonical_key(op.key))
+                return present is not None and present.revision == op.revision
+            case cmd.CompareAndSet():
+                present = self.items.get(canonical_key(op.key))
+                return present is not None and self._equal(present.value, op.expected)
+            case cmd.TransactUnder():
+                return conflicts_under(self, op) is None
+            case cmd.Transact():
+                return conflicts(op, self.items, self.revision) is None
+            case cmd.Fenced():
+                self.coordination.locks.check_held(op.name, op.token)
+                return self._may_write(op.operation)
+            case cmd.Expiring():
+                if op.lease is not None:
+                    self.coordination.leases.check_open(op.lease)
+                return self._may_write(op.operation)
+        return True
+
+    # -- access tokens ----------------------------------------------------------------------------------------------
+
+    def _perform_for(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
+        """Perform the operations of a token's session."""
+        checks = guard.TokenGuard(self, token)
+        room = guard.RESULT_BYTES_MAX
+
+        def perform(operation: cmd.Operation) -> cmd.Result:
+            nonlocal room
+            result = self._perform(operation, checks) if room > 0 else guard.TOO_MANY_RESULTS
+            room -= guard.result_bytes([result])
+            return result
+
+        if self.coordination.has_overdue:
+            return self._perform_with_overdue(operations, perform)
+        return [*map(perform, paced(operations))]
+
+    def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
+        self._token_work += work_of(operation)
+        if self._token_work >= BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
+            keep_alive()
+        admitted = checks.admit(operation)
+        self._acting_for = checks.token.id
+        try:
+            return None if admitted is None else self._perform(admitted)
+        finally:
+            self._acting_for = None
+
+    def _as_token(self, op: cmd.AsToken) -> cmd.Result:
+        token = self.coordination.tokens.by_id.get(op.token_id)
+        if token is None:
+            raise AccessDenied("the token was revoked or has expired")
+        return self._perform(op.operation, guard.TokenGuard(self, token))
+
+    def _limit_results(self, token_id: str, latest: int) -> None:
+        """Drop old results that a token's processes have not acknowledged, if they take too much memory. A process that
+        still needs them gets `OutcomeUnknown`."""
+        sizes = self.coordination.tokens.sessions[token_id]
+        session = self.sessions[latest]
+        while len(session.replies) > guard.REPLIES_MAX or (
+            len(session.replies) > 1 and _kept_by(session) > guard.RESULT_BYTES_MAX
+        ):
+            session = Session(session.sequence, session.used, session.replies[1:])
+        self.sessions[latest] = session
+        self._changes.sessions[latest] = session
+        sizes[latest] = _kept_by(session)
+        if (excess := sum(sizes.values()) - guard.RESULT_BYTES_MAX) > 0:
+            for other in sorted(sizes.keys() - {latest}, key=self._last_use):
+                if excess > 0 and sizes[other]:
+                    excess -= sizes[other]
+                    self._close_session(other)
+
+    def _revoke_token(self, op: cmd.RevokeToken) -> cmd.Result:
+        token = self.coordination.tokens.by_name.get(op.name)
+        if token is not None:
+            self._end_token(token, "was revoked")
+        return token is not None
+
+    def _end_token(self, token: TokenRecord, why: str) -> None:
+        self._end_sessions_of(token)
+        self.coordination.tokens.remove(token, why)
+
+    def _update_token(self, op: cmd.UpdateToken) -> cmd.Result:
+        token = self.coordination.tokens.by_name.get(op.name)
+        if token is not None and self.coordination.tokens.update(token, op):
+            self._end_sessions_of(token)
+            self.coordination.leases.disown(token.id)
+        return token is not None
+
+    def _end_sessions_of(self, token: TokenRecord) -> None:
+        """Close a token's sessions. Its leases don't end at once, because their holders may not have heard of this."""
+        for session in [*self.coordination.tokens.sessions[token.id]]:
+            self._close_session(session)
+        self.coordination.leases.cut_short(token.id, guard.LEASES_END_WITHIN)
+
+    # -- operations -------------------------------------------------------------------------------------------
+
+    def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
+        """A fast path for the common case of a batch that contains only `Put` operations. For any other batch,
+        returns None without doing anything."""
+        puts = [op for op in operations if type(op) is cmd.Put]
+        if not 1 < len(puts) == len(operations):
+            return None
+        try:
+            found = canonical_keys([op.key for op in puts])
+        except Malformed:
+            return None  # perform them one by one, so that only the invalid one is refused
+        revisions = range(self.revision + 1, self.revision + 1 + len(puts))
+        self.revision = revisions[-1]
+        self.show(self.make_items(found, [(op.key, op.value) for op in puts], revisions), in_place=True)
+        return list(revisions)
+
+    def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
+        """Store a value if the operation's condition is met. Returns whether it was met."""
+        if met := self._may_write(op):
+            self.store(canonical_key(op.key), op.key, op.value)
+        return met
+
+    def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
+        key = canonical_key(op.key)
+        present = self.items.get(key)
+        if present is not None:
+            return present.value
+        self.store(key, op.key, op.value)
+        return op.value
+
+    def _pop(self, op: cmd.Pop) -> cmd.Result:
+        item = self.remove(canonical_key(op.key))
+        return None if item is None else item.value
+
+    def _pop_item(self, op: cmd.PopItem) -> cmd.Result:
+        item = self.remove(next(reversed(self.items))) if self.items else None
+        return None if item is None else [item.key, item.value]
+
+    def _clear(self, op: cmd.Clear) -> cmd.Result:
+        count = len(self.items)
+        if count:
+            self.revision += 1
+            if count > self._max_clear_events:
+                self._earlier_events = []
+                self._events = [KeyChange(0, b"", None, self.revision, None, "clear")]
+            else:
+                self._add_removal_events([*self.items.values()])
+            self._replace_items({})
+            self.item_bytes = 0
+            self.coordination.forget_all_keys()
+            for account in self.quotas.accounts.values() if self.quotas else ():
+                account.clear()
+            self._changes.rows = []
+            self._changes.deleted = []
+            self._changes.cleared = True
+            self._digest.clear()
+        return count
+
+    def _equal(self, left: bytes, right: bytes) -> bool:
+        codec = self._codec
+        if self._acting_for is not None and max(len(left), len(right)) > guard.COMPARED_MAX:
+            return left == right
+        # Only release 0.1.0 sent this comparison for a custom codec. A later one comes from a program without a codec.
+        if self.level < LABEL_LEVEL and not isinstance(codec, FaithfulCodec):
+            return left == right or bool(codec.decode(left) == codec.decode(right))
+        return equal(left, right)
+
+    def _remove_if(self, op: cmd.Remove) -> cmd.Result:
+        key = canonical_key(op.key)
+        present = self.items.get(key)
+        if present is None:
+            return False if op.last and self.items else None
+        if present.revision != op.revision or (op.last and next(reversed(self.items.values())) is not present):
+            return False
+        self.remove(key)
+        return True
+
+    def _take(self, op: cmd.Take) -> cmd.Result:
+        if not self.items:
+            return None
+        where = next(reversed(self.items)) if op.key is None else canonical_key(op.key)
+        present = self.items.get(where)
+        if present is None:
+            return None
+        if not is_portable(present.value):
+            return False
+        self.remove(where)
+        return [present.key, present.value]
+
+    def _increment(self, op: cmd.Increment) -> cmd.Result:
+        key = canonical_key(op.key)
+        present = self.items.get(key)
+        value = incremented(op, None if present is None else present.value)
+        if isinstance(value, bytes):
+            self.store(key, op.key, value, keeps=True)
+        return value
+
+    def _increment_expiring(self, op: cmd.IncrementExpiring | cmd.DatedIncrement, wall_ms: int = 0) -> cmd.Result:
+        key = canonical_key(op.key)
+        is_new = key not in self.items
+        value = self._increment(op)
+        if is_new and isinstance(value, bytes):
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
+        return value
+
+    # -- operations for expiry and fencing --
+
+    def _expiring(self, op: cmd.Expiring) -> cmd.Result:
+        leases = self.coordination.leases
+        if op.lease is not None:
+            leases.check_open(op.lease)
+        before = self.revision
+        result = _PERFORM[type(op.operation)](self, op.operation)
+        if self.revision != before:
+            key = canonical_key(op.operation.key)
+            leases.attach(self.items[key], key, op.ttl_ms, op.lease)
+        return result
+
+    def _dated(self, op: cmd.Dated) -> cmd.Result:
+        key = canonical_key(op.key)
+        if self.has_ended(key, op.now_ms):
+            self.coordination.expired += 1
+            self.remove_all([key], "expire")
+        wall_ms = min(max(op.now_ms + (op.ttl_ms or 0), 1), LATEST)
+        if isinstance(op, cmd.DatedExpire):
+            return self._expire(op, wall_ms)
+        if isinstance(op, cmd.DatedIncrement):
+            return self._increment_expiring(op, wall_ms)
+        if is_stored := self._store_if(op):
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
+        return is_stored
+
+    def _fenced(self, op: cmd.Fenced) -> cmd.Result:
+        self.coordination.locks.check_held(op.name, op.token)
+        return _PERFORM[type(op.operation)](self, op.operation)
+
+    def _expire(self, op: cmd.Expire, wall_ms: int = 0) -> cmd.Result:
+        key = canonical_key(op.key)
+        item = self.items.get(key)
+        if item is None:
+            return False
+        if self.quotas:
+            self.quotas.before_change(key, item)
+            self.show_evictions()
+        if op.ttl_ms is None:
+            self.coordination.leases.detach(item.position)
+        else:
+            self.coordination.leases.expire(item, key, op.ttl_ms, wall_ms)
+        self._retimed.append(key)
+        return True
+
+
+def _level_in(rows: Mapping[str, bytes]) -> int:
+    return _LEVEL.decode(rows["level"]) if "level" in rows else 1
+
+
+def _kept_by(session: Session) -> int:
+    return sum(guard.result_bytes(results) for _, results in session.replies)
+
+
+_PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {
+    cmd.Put: lambda self, op: self.store(canonical_key(op.key), op.key, op.value),
+    cmd.Add: StateMachine._store_if,
+    cmd.SetDefault: StateMachine._set_default,
+    cmd.Delete: lambda self, op: self.remove(canonical_key(op.key)) is not None,
+    cmd.Pop: StateMachine._pop,
+    cmd.PopItem: StateMachine._pop_item,
+    cmd.Append: queue_operations.append,
+    cmd.PutJob: queue_operations.put_job,
+    cmd.PutUniqueJob: queue_operations.put_job,
+    cmd.RetryJob: queue_operations.retry_job,
+    cmd.SetJobError: queue_operations.set_job_error,
+    cmd.CancelJob: queue_operations.cancel_job,
+    cmd.DestroyEntries: queue_operations.destroy_entries,
+    cmd.AdoptEntries: queue_operations.adopt_entries,
+    cmd.FinishJob: queue_operations.finish_job,
+    cmd.Update: lambda self, op: self.store_all(op.items),
+    cmd.Clear: StateMachine._clear,
+    cmd.DeletePrefix: lambda self, op: self.remove_under(op.prefix),
+    cmd.CompareAndSet: StateMachine._store_if,
+    cmd.Replace: StateMachine._store_if,
+    cmd.Remove: StateMachine._remove_if,
+    cmd.Take: StateMachine._take,
+    cmd.Increment: StateMachine._increment,
+    cmd.IncrementExpiring: StateMachine._increment_expiring,
+    cmd.Transact: transact,
+    cmd.TransactUnder: transact_under,
+    cmd.Expiring: StateMachine._expiring,
+    cmd.Fenced: StateMachine._fenced,
+    cmd.CreateToken: lambda self, op: self.coordination.tokens.create(op),
+    cmd.UpdateToken: StateMachine._update_token,
+    cmd.RevokeToken: StateMachine._revoke_token,
+    cmd.SetQuota: StateMachine._set_quota,
+    cmd.AsToken: StateMachine._as_token,
+    cmd.RefusedWrite: lambda self, op: op.result,
+    cmd.Expire: StateMachine._expire,
+    cmd.DatedExpire: StateMachine._dated,
+    cmd.DatedAdd: StateMachine._dated,
+    cmd.DatedIncrement: StateMachine._dated,
+    cmd.CloseSession: lambda self, op: self._close_session(op.session),
+    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._acting_for),
+    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),
+    cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
+    cmd.Acquire: lambda self, op: self.coordination.acquire(op),
+    cmd.ReleaseLock: lambda self, op: self.coordination.locks.release(op.name, op.request),
+    cmd.BreakLock: lambda self, op: self.coordination.locks.break_(op.name, op.token),
+    cmd.TakeJob: lambda self, op: self.coordination.take_job(op),
+    cmd.GiveBackJob: lambda self, op: self.coordination.queues.give_back(op.request, op.rest_ms),
+    cmd.TakeLimitedJob: lambda self, op: self.coordination.take_job(op),
+    cmd.TakeJobAs: lambda self, op: self.coordination.take_job(op),
+    cmd.PassJob: lambda self, op: self.coordination.queues.pass_on(op),
+    cmd.StartJob: lambda self, op: self.coordination.queues.start(op),
+    cmd.EndAttempt: lambda self, op: self.coordination.queues.give_back(
+        op.request, op.rest_ms, op.error, op.count, op.fail
+    ),
+}

@@ -1,0 +1,312 @@
+"""Applies transactions and increments. All results are computed before anything changes.
+
+A transaction may have read a range of keys. The command carries the number of keys in the range and their highest
+revision, and each node counts again if anything was written since. A node that has no sorted index goes through all its
+keys for that, and builds a part of the index each time: it is complete after 20 such commits, or after 100 with a
+million keys.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Hashable, Mapping
+from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
+from operator import attrgetter
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from msgspec.msgpack import Decoder, Ext
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.key_map import KeyMap
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queue_operations import EntryWrite, add_entries, adds_key, check_entries
+from replidict.fsm.values.codec import encode
+from replidict.fsm.values.decoding import read_leaf
+from replidict.fsm.values.equality import canonical_key, canonical_keys
+from replidict.runtime.long_work import paced
+
+# -- arithmetic -------------------------------------------------------------------------------------------------------
+#
+# Adds stored numbers. The result has the same bytes on every machine, regardless of the decimal context.
+#
+# Rules:
+#
+# 1. Only int, float and Decimal are numbers; bool is not. The sum of an int and a float is a float, and that of an int
+#    and a Decimal is a Decimal. A float and a Decimal can't be added, as in Python.
+# 2. The sum of finite numbers must be finite, and a Decimal sum must be exact with up to `DIGITS` digits. Otherwise
+#    `OverflowError` is raised.
+# 3. If the sum is NaN, its sign depends on the processor. So NaN is always stored as the same bytes.
+# 4. Only numbers are decoded. Other values may be nested too deeply, or need a time zone that this machine lacks.
+
+
+Number: TypeAlias = int | float | Decimal
+
+DIGITS: Final = 600
+"""The maximum number of digits in a Decimal sum. Python can always convert this many digits, because 640 is the lowest
+limit that `sys.set_int_max_str_digits` accepts."""
+
+_EXPONENT: Final = 425_000_000
+"""The largest Decimal exponent that a 32-bit machine supports."""
+
+_decode: Final[Callable[[bytes], int | float | Ext]] = Decoder(int | float | Ext).decode
+_NAN: Final[float] = struct.unpack(">d", b"\x7f\xf8\0\0\0\0\0\0")[0]
+
+
+def add(left: object, right: object) -> Number:
+    """Return the sum. Raises `TypeError` if the two can't be added, or `OverflowError` if the sum can't be stored
+    (rule 2)."""
+    if type(left) is int and type(right) is int:
+        return left + right
+    a = number(left)
+    b = number(right)
+    if isinstance(a, Decimal) or isinstance(b, Decimal):
+        return _exact(a, b)
+    total = _float_sum(float(a), float(b))
+    return _NAN if math.isnan(total) else total
+
+
+def _float_sum(a: float, b: float) -> float:
+    """Return `a + b`, rounded once. On i386, the processor rounds twice: first to 80 bits, and then to 64."""
+    if not (a and b and math.isfinite(a) and math.isfinite(b)):
+        return a + b
+    a_numerator, a_denominator = a.as_integer_ratio()
+    b_numerator, b_denominator = b.as_integer_ratio()
+    try:
+        return (a_numerator * b_denominator + b_numerator * a_denominator) / (a_denominator * b_denominator)
+    except OverflowError:
+        raise OverflowError("the sum is larger than a float can be") from None
+
+
+def number(value: object) -> Number:
+    """Return the value if it is an int, float or Decimal. Raises `TypeError` for other types, including subclasses."""
+    if type(value) in (int, float, Decimal):
+        return value  # type: ignore[return-value]
+    raise TypeError(f"only int, float and Decimal can be added, not {type(value).__qualname__}")
+
+
+def stored_number(data: bytes) -> Number:
+    """Decode a number. Raises `TypeError` if these bytes are not a number."""
+    try:
+        found = _decode(data)
+        if not isinstance(found, Ext):
+            return found
+        if found.code in (1, 7):  # a large int or a Decimal
+            return read_leaf(found.code, bytes(found.data))  # type: ignore[no-any-return]
+    except ValueError:
+        pass
+    raise TypeError("only int, float and Decimal can be added")
+
+
+def _exact(a: Number, b: Number) -> Decimal:
+    if isinstance(a, float) or isinstance(b, float):
+        raise TypeError("a float and a Decimal can't be added: convert one of them")
+    if any(isinstance(part, int) and part.bit_length() > 4 * DIGITS for part in (a, b)):
+        raise OverflowError(f"the sum has more than {DIGITS} digits")
+    context = Context(DIGITS, ROUND_HALF_EVEN, -_EXPONENT, _EXPONENT, capitals=1, clamp=0, flags=[], traps=[])
+    total = context.add(a, b)
+    if context.flags[Inexact]:  # also set if the sum overflows
+        raise OverflowError(f"the sum has more than {DIGITS} digits, or too large an exponent")
+    return total
+
+
+# -- transactions -----------------------------------------------------------------------------------------------------
+#
+# Applies transactions: computes all changes first, and then makes them.
+#
+# Rules:
+#
+# 1. A key counts as unchanged if it still has the same revision, or if it was absent and still is. A key that was
+#    deleted and stored again has a new revision, even if it has the same value.
+# 2. Writes are planned in order, and each sees the effects of those before it. If any write fails, nothing is written.
+# 3. Entries of streams and queues are added last, in the same revision. So a transaction that finishes a job can add
+#    another one with the same unique name.
+# 4. The keys of a range are unchanged if they have the same `summary`. Storing one of them raises the highest
+#    revision above all earlier ones, and if none was stored, removing one lowers their number.
+
+
+def summary(items: Collection[Item]) -> tuple[int, int]:
+    """Return the number of these items and the highest of their revisions, or 0 if there are none (rule 4)."""
+    return len(items), max(map(attrgetter("revision"), items), default=0)
+
+
+def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> list[tuple[int, int]]:
+    """Return the `summary` of each range, with only one pass over the keys."""
+    if len(ranges) == 1:
+        return [summary([items[key] for key in paced(each.among(paced(items)))]) for each in ranges]
+    # The keys are not sorted, because that would hold the GIL for too long.
+    edges = sorted({edge for each in paced(ranges) for edge in each.bounds() if edge is not None})
+    between: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
+    for key, item in paced(items.items()):
+        if type(key) is str:
+            between[bisect_right(edges, key)].append(item)
+    counts, newest = zip(*map(summary, between), strict=True)
+    found = []
+    for first, behind in map(KeyRange.bounds, paced(ranges)):
+        part = slice(bisect_right(edges, first), None if behind is None else bisect_right(edges, behind))
+        found.append((sum(counts[part]), max(newest[part], default=0)))
+    return found
+
+
+def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
+    """Like `summaries`, but faster if the sorted index can be used."""
+    keys.advance_index()
+    found = []
+    left = len(keys.items)
+    for each in paced(ranges):
+        few = keys.few_in(each)
+        if few is None or (left := left - len(few)) < 0:  # the ranges may overlap
+            return summaries(keys.items, ranges)
+        found.append(summary([keys.items[key] for key in few]))
+    return found
+
+
+def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
+    """Like `transact`, but first check the ranges that the transaction has read."""
+    return transact(keys, op) if _has_ranges(keys, op) else conflicts(op, keys.items, keys.revision) or []
+
+
+def conflicts_under(keys: KeyMap, op: cmd.TransactUnder) -> list[bytes] | None:
+    """Like `conflicts`, but also check the ranges."""
+    changed = conflicts(op, keys.items, keys.revision)
+    return changed if changed is not None or _has_ranges(keys, op) else []
+
+
+def _has_ranges(keys: KeyMap, op: cmd.TransactUnder) -> bool:
+    """Whether the ranges are as the transaction has read them."""
+    if keys.revision == op.read_at or not op.ranges:
+        return True
+    return summaries_in(keys, [each[0] for each in op.ranges]) == [each[1:] for each in op.ranges]
+
+
+def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
+    """Apply a transaction, and return its revision. If keys have changed since the transaction read them, return these
+    keys instead. If an increment fails, return its key. In both cases, nothing is written."""
+    changed = conflicts(op, keys.items, keys.revision)
+    if changed is not None:
+        return changed
+    if op.writes and _PUT.issuperset(map(type, op.writes)):  # most transactions
+        return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
+    if _DELETE.issuperset(map(type, op.writes)):
+        found = [key for key in canonical_keys([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
+        if found:
+            keys.remove_all(found)
+        return keys.revision
+    queues = keys.coordination.queues
+    entries = list[EntryWrite]()
+    finished = set[int]()
+    for write in paced(op.writes):
+        if type(write) is cmd.FinishJob:
+            job = keys.items.get(canonical_key(write.key))
+            queues.check_has(write.request, None if job is None else job.position)
+            finished.add(queues.held[write.request])
+        elif type(write) is cmd.Enqueue or type(write) is cmd.ImportJob:
+            entries.append(write)
+    if entries:
+        check_entries(keys, entries)
+    steps = planned(op, keys.items)
+    if isinstance(steps, bytes):
+        return steps
+    if not steps and not any(adds_key(keys, write) for write in entries):
+        return keys.revision
+    leases = keys.coordination.leases
+    for step in paced(steps):
+        if step.expiring is not None and step.expiring.lease is not None:
+            leases.check_open(step.expiring.lease)
+    keys.revision += 1
+    for position in finished:
+        queues.forget(position, finished=True)
+    pending: dict[Hashable, Item | None] = {}
+    for key, encoded, value, expiring, keeps in paced(steps):
+        present = pending[key] if key in pending else keys.items.get(key)
+        if present is None:
+            pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
+        if value is not None:
+            item = keys.make_item(present, key, encoded, value, keeps)
+            pending[key] = item
+            if expiring is not None:
+                wall_ms = expiring.wall_ms if type(expiring) is cmd.DatedPut else 0
+                leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)
+        elif present is not None:
+            pending[key] = None
+            keys.note_removal(present)
+    if entries:
+        add_entries(keys, entries, pending)
+    keys.show(pending, in_place=not entries and all(step.value is not None for step in steps))
+    return keys.revision
+
+
+_PUT = frozenset({cmd.Put})
+_DELETE = frozenset({cmd.Delete})
+
+
+class Step(NamedTuple):
+    """One planned change to a key."""
+
+    where: Hashable
+    """The canonical key (see `equality`)."""
+    key: bytes
+    value: bytes | None
+    """The new value, or None to remove the key."""
+    expiring: cmd.Expiring | None
+    """The key's new expiry. If None, the key becomes permanent, unless `keeps` is set."""
+    keeps: bool
+    """Whether the key keeps its current expiry."""
+
+
+def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -> list[bytes] | None:
+    """Return the keys that have changed since the transaction read them, or None if there is no conflict.
+
+    If the transaction depends on the whole dict, a change to a key that it has not read is also a conflict, but that
+    key is not listed. So the list may be empty.
+    """
+    changed = []
+    for (key, seen), where in zip(op.checks, canonical_keys([key for key, _ in op.checks]), strict=True):
+        present = items.get(where)
+        if (None if present is None else present.revision) != seen:
+            changed.append(key)
+    return changed if changed or op.whole not in (None, revision) else None
+
+
+def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | bytes:
+    """Return the changes that the writes make, in order, or the key of an increment that fails."""
+    steps: list[Step] = []
+    so_far: dict[Hashable, bytes | None] = {}
+    for each in paced(op.writes):
+        if isinstance(each, EntryWrite):
+            continue
+        expiring = each if isinstance(each, cmd.Expiring) else None
+        write = each.operation if isinstance(each, cmd.Expiring) else each
+        where = canonical_key(write.key)
+        stored = items.get(where)
+        present = so_far.get(where) if where in so_far or stored is None else stored.value
+        value: bytes | None = None
+        match write:
+            case cmd.Put() | cmd.Rewrite():
+                value = write.value
+            case cmd.Delete() | cmd.FinishJob() if present is None:
+                continue
+            case cmd.Increment():
+                total = incremented(write, present)
+                if not isinstance(total, bytes):
+                    return write.key
+                value = total
+        so_far[where] = value
+        steps.append(Step(where, write.key, value, expiring, isinstance(write, cmd.Increment | cmd.Rewrite)))
+    return steps
+
+
+def incremented(op: cmd.Increment, present: bytes | None) -> bytes | Literal[False] | None:
+    """Return the encoded sum, False if the sum can't be stored, or None if the two values can't be added.
+
+    Not used if the program has its own codec. In that case, the node computes the sums and writes them instead of the
+    increments (see `calls.operations`).
+    """
+    try:
+        return encode(add(stored_number(op.default if present is None else present), stored_number(op.by)))
+    except OverflowError:
+        return False
+    except TypeError:
+        return None

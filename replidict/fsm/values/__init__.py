@@ -1,0 +1,1 @@
+"""How keys and values are encoded, and which of them are equal."""

@@ -1,0 +1,424 @@
+"""Decides which keys are the same and which values are equal. The rules are those of `dict` and `==`, but the result is
+the same on every machine.
+
+All nodes apply the same log, so they must agree on equality regardless of interpreter settings. But `==` can depend
+on the recursion limit, on warning filters (`python -bb` makes comparing "a" with b"a" an error), on the decimal context
+and on the time zone database. So this module converts values to bytes that are equal if and only if the values are
+equal, and compares those bytes. It uses `==` on the values themselves only where none of these settings can change the
+result.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import numbers
+import sys
+from collections.abc import Hashable, Iterable
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from typing import Any, Final
+from uuid import UUID
+
+from msgspec import Raw
+from msgspec.msgpack import Decoder, Encoder
+from typing_extensions import override
+
+from replidict.errors import EncodingError
+from replidict.fsm.values.codec import decode, encode_key, encode_large, why_no_key
+from replidict.fsm.values.decoding import (
+    MALFORMED,
+    MAX_DEPTH,
+    NotEncoded,
+    Scalars,
+    build_leaf,
+    fold,
+    read_leaf,
+    read_scalar,
+    unpacker,
+)
+from replidict.runtime.long_work import paced, paced_by_size
+
+_pack: Final = Encoder().encode
+
+
+# Keys. `KeyMap` keeps its items in a Python dict, but not every key can be used in it directly. The object under which
+# an item is stored is called the *canonical key*. For a str or None, that is the key itself. For any other key, it is a
+# tuple that contains one bytes object. Python randomizes the hashes of str and bytes, but not those of numbers. So this
+# also keeps a token's holder from choosing keys that collide, which would make every lookup take linear time.
+
+_PLAIN: Final = frozenset({str, int, type(None)})
+
+
+class Malformed(EncodingError):
+    """Raised for bytes that are not an encoded key or value. Every node raises it for the same bytes, and with the same
+    text."""
+
+
+class _Nested(Exception):
+    """The value contains a type that the fast path does not support."""
+
+
+def _no_extension(code: int, data: memoryview) -> Any:
+    raise _Nested
+
+
+def _shallow(code: int, data: memoryview) -> Any:
+    if code != 3:
+        return build_leaf(code, data) if code in (1, 2, 7) else _no_extension(code, data)
+    items = _leaves(data)
+    if type(items) is not list or not _PLAIN.issuperset(map(type, items)):
+        raise _Nested
+    return (_pack(items),)
+
+
+_leaves: Final = Decoder(ext_hook=_no_extension).decode
+_flat: Final = Decoder(ext_hook=_shallow).decode
+
+
+def canonical_key(key: bytes) -> Hashable:
+    """Return the canonical form of an encoded key. Two are equal if and only if `dict` considers the keys the same.
+
+    Raises `Malformed` if the bytes are not a key.
+    """
+    try:
+        found = _flat(key)
+    except (_Nested, RecursionError, *MALFORMED):
+        return (_Comparables(key=True).bytes_of(key),)
+    kind = type(found)
+    # If `_flat` returns a tuple, that tuple is already the canonical key.
+    if kind is str or kind is tuple or found is None:
+        return found  # type: ignore[no-any-return]
+    if kind is int and -(2**63) <= found < 2**64:
+        return (_pack(found),)
+    if kind is float and found == found:
+        return (_number(found),)
+    return (_Comparables(key=True).bytes_of(key),)
+
+
+def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
+    """Return the canonical forms of many encoded keys. If all are str, this is faster than `canonical_key` for each."""
+    listed = list(keys)
+    try:
+        found = list(map(_flat, paced(listed)))
+    except (_Nested, RecursionError, *MALFORMED):
+        found = [None]
+    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced_by_size(listed)))
+
+
+_TEXT: Final = frozenset({str})
+
+
+def canonical_key_of(key: object) -> Hashable:
+    """Return the canonical form for looking up a key (see `find_key`). Raises `TypeError` if it is not hashable."""
+    kind = type(key)
+    if kind is str or key is None:
+        return key
+    if kind is int or (kind is tuple and _PLAIN.issuperset(map(type, key))):  # type: ignore[call-overload]
+        try:
+            return (_pack(key),)
+        except (OverflowError, UnicodeEncodeError):
+            pass
+    found = find_key(key)
+    return _NOWHERE if found is None else canonical_key(found)
+
+
+_NOWHERE: Final = (None,)
+
+
+def find_key(key: object) -> bytes | None:
+    """Encode a key for a lookup. If the key's type is unsupported, encode an equal key of a supported type, or return
+    None if there is none. Like a `dict`, raises `TypeError` if `key` is not hashable."""
+    try:
+        return encode_key(key)
+    except EncodingError:
+        hashed = hash(key)
+    try:
+        stored = _as_stored(key)
+        return encode_key(stored) if hash(stored) == hashed and stored == key else None
+    except (EncodingError, ValueError, TypeError, ArithmeticError):
+        return None
+
+
+def _as_stored(key: Any) -> Any:
+    """Convert a key to supported types, if possible."""
+    if isinstance(key, tuple | frozenset):
+        return (tuple if isinstance(key, tuple) else frozenset)(map(_as_stored, key))
+    if isinstance(key, str):
+        return str.__str__(key)
+    if isinstance(key, bytes):
+        return memoryview(key).tobytes()
+    if isinstance(key, Decimal):
+        return Decimal(key)
+    if isinstance(key, float):
+        return float.__float__(key)
+    if isinstance(key, numbers.Number):
+        return int(key.real) if key == int(key.real) else float(key.real)  # type: ignore[attr-defined]  # all other numbers have `real`
+    if isinstance(key, dt.datetime):
+        return dt.datetime.combine(dt.date(key.year, key.month, key.day), _as_stored(key.timetz()), _fixed(key))
+    if isinstance(key, dt.date):
+        return dt.date(key.year, key.month, key.day)
+    if isinstance(key, dt.time):
+        return dt.time(key.hour, key.minute, key.second, key.microsecond, _fixed(key), fold=key.fold)
+    if isinstance(key, dt.timedelta):
+        return dt.timedelta(key.days, key.seconds, key.microseconds)
+    return UUID(int=key.int) if isinstance(key, UUID) else key
+
+
+def _fixed(time: dt.datetime | dt.time) -> dt.timezone | None:
+    offset = time.utcoffset()
+    return None if offset is None else dt.timezone(offset)
+
+
+def key_at(where: Hashable, key: bytes) -> Hashable:
+    """Return the actual key for a canonical one. `key` is its encoded form."""
+    return decode(key) if type(where) is tuple else where
+
+
+# Values.
+
+
+def equal(left: bytes, right: bytes, /) -> bool:
+    """Return whether two values are equal, as `==` defines it. The arguments are the encoded values.
+
+    A value that contains NaN or a `ZoneInfo` equals only a value with the same bytes. For times with a `ZoneInfo`, `==`
+    could give different results on machines with different time zone databases. Raises `Malformed` if an argument is
+    not an encoded value.
+    """
+    if left == right:
+        return True
+    if not sys.flags.bytes_warning:
+        try:
+            return bool(_quick(left) == _quick(right))
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001 -- this is only a fast path: on any error, fall back to the code below
+            pass
+    maker = _Comparables(key=False)
+    try:
+        return maker.bytes_of(left) == maker.bytes_of(right)
+    except _EqualsNothing:
+        return False
+
+
+def _quick_leaf(code: int, data: memoryview) -> Any:
+    """Refuse times, and huge ints, which `==` takes quadratic time to compare with a `Decimal`."""
+    if code in (8, 10) or (code == 1 and len(data) > HUGE_DIGITS):
+        raise _Nested
+    return build_leaf(code, data)
+
+
+_quick: Final = unpacker(_quick_leaf, _no_extension)
+
+
+class _EqualsNothing(Exception):
+    """The value contains NaN or a `ZoneInfo`."""
+
+
+HUGE_DIGITS: Final = 2000
+"""A number is huge if it has more digits than this. No float has so many."""
+
+_HUGE: Final = 10**HUGE_DIGITS
+_EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+
+
+def _is_huge(value: object) -> bool:
+    """Whether a value is a huge number. The answer is the same for equal numbers of any type."""
+    if type(value) is int:
+        return abs(value) >= _HUGE
+    if type(value) is not Decimal or not value.is_finite() or not value:
+        return False
+    digits = bytes(value.as_tuple().digits).rstrip(b"\0")
+    return value.adjusted() >= HUGE_DIGITS or len(digits) > HUGE_DIGITS
+
+
+def _as_decimal(number: int | Decimal) -> Decimal:
+    """Like `Decimal(number)`, which takes quadratic time. This converts the two halves of the bits on their own."""
+    if isinstance(number, Decimal) or abs(number) < _HUGE:
+        return Decimal(number)
+    half = number.bit_length() // 2
+    high = _EXACT.multiply(_as_decimal(number >> half), _EXACT.power(2, half))
+    return _EXACT.add(high, _as_decimal(number & ((1 << half) - 1)))
+
+
+class _HugeNumber:
+    """A huge int or `Decimal` as a key of a dict. Unequal numbers nearly always differ in their hashes, which take
+    linear time."""
+
+    def __init__(self, value: int | Decimal) -> None:
+        self._value = value
+
+    @override
+    def __hash__(self) -> int:
+        return hash(self._value)
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        assert isinstance(other, _HugeNumber)
+        if type(self._value) is type(other._value):
+            return self._value == other._value
+        return _as_decimal(self._value) == _as_decimal(other._value)
+
+
+class _Comparables:
+    """A `Maker` that turns values into bytes, which are equal if and only if the values are equal.
+
+    Each part of a value becomes either a MessagePack scalar, or bytes that start with a byte that no scalar starts
+    with. Each part is also self-delimiting. So different values never have the same bytes.
+
+    Huge numbers in values are numbered in the order in which they occur, so only the results of one `_Comparables` can
+    be compared. That doesn't apply to keys.
+    """
+
+    def __init__(self, *, key: bool) -> None:
+        self._key = key
+        self._huge: dict[_HugeNumber, int] = {}
+
+    def bytes_of(self, data: bytes) -> bytes:
+        """Convert an encoded key or value. Raises `Malformed` if it is none."""
+        try:
+            return fold(data, self, MAX_DEPTH if self._key else None)  # type: ignore[no-any-return]
+        except NotEncoded as error:
+            raise Malformed(f"these bytes are not a {'key' if self._key else 'value'}") from error
+
+    def leaf(self, data: bytes, /) -> bytes:
+        value = read_scalar(data)
+        if not isinstance(value, int | float):
+            return _pack(value)
+        if self._key and value != value:
+            raise NotEncoded("NaN")
+        return _number(value)
+
+    def extension(self, code: int, data: bytes, /) -> bytes:
+        if code in (8, 10) and _has_zone(code, data):
+            if self._key:
+                raise NotEncoded("a time zone")
+            raise _EqualsNothing
+        value = read_leaf(code, data)
+        if self._key and why_no_key(value, type(value)) is not None:
+            raise NotEncoded("a part of no key")
+        if not self._key and _is_huge(value):
+            return b"\xc1H" + _pack(self._huge.setdefault(_HugeNumber(value), len(self._huge)))
+        return _scalar(value, self._key)
+
+    def container(self, code: int, parts: list[Any], /) -> bytes:
+        if code == 3:
+            return _array(parts)
+        if self._key and code != 5:
+            raise NotEncoded("not hashable")
+        if code == 6:
+            if 2 * len(set(parts[::2])) != len(parts):
+                raise NotEncoded("a dict holds a key twice, or one without a value")
+            return self.mapping(parts)
+        if len(set(parts)) != len(parts):
+            raise NotEncoded("a set holds an element twice")
+        return b"\xc1s" + _array(sorted(parts))
+
+    def array(self, parts: list[Any], /) -> bytes:
+        if self._key:
+            raise NotEncoded("not hashable")
+        return b"\xc1l" + _array(parts)
+
+    def mapping(self, parts: list[Any], /) -> bytes:
+        if self._key:
+            raise NotEncoded("not hashable")
+        made = dict(zip(parts[::2], parts[1::2], strict=True))
+        return b"\xc1d" + _array(sorted(key + item for key, item in made.items()))
+
+
+def _array(parts: Iterable[bytes]) -> bytes:
+    """Return a MessagePack array of these parts, which are already encoded."""
+    return encode_large([*map(Raw, parts)])
+
+
+def _has_zone(code: int, data: bytes) -> bool:
+    items = fold(data, Scalars(), 2)
+    return type(items) is list and bool(items) and type(items[-1]) is str
+
+
+def _scalar(value: Any, key: bool) -> bytes:
+    kind = type(value)
+    if kind is int or kind is Decimal:
+        return _number(value)
+    if kind is str:
+        try:
+            return _pack(value)
+        except UnicodeEncodeError:
+            return b"\xc1S" + _pack(value.encode("utf-8", "surrogatepass"))
+    if kind is bytearray:
+        return _pack(bytes(value))
+    if kind is dt.datetime:
+        if value.tzinfo is None:
+            naive = [value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond]
+            return b"\xc1n" + _pack(naive)
+        since = value - _EPOCH
+        return b"\xc1a" + _pack([since.days, since.seconds, since.microseconds])
+    if kind is dt.date:
+        return b"\xc1D" + _pack([value.year, value.month, value.day])
+    if kind is dt.timedelta:
+        return b"\xc1T" + _pack([value.days, value.seconds, value.microseconds])
+    if kind is dt.time:
+        return _time(value, key)
+    return b"\xc1U" + value.bytes  # type: ignore[no-any-return]  # a UUID
+
+
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+
+
+def _time(value: dt.time, key: bool) -> bytes:
+    offset = value.utcoffset()
+    seconds = 3600 * value.hour + 60 * value.minute + value.second
+    if offset is None:
+        return b"\xc1t" + _pack([seconds, value.microsecond])
+    seconds -= 86400 * offset.days + offset.seconds
+    # `==` ignores the microseconds of an offset, but the hash includes them.
+    return b"\xc1o" + _pack([seconds, value.microsecond, offset.microseconds if key else 0])
+
+
+def _number(value: float | Decimal) -> bytes:
+    """Return the same bytes for equal numbers of any type."""
+    if isinstance(value, Decimal):
+        return _decimal(value)
+    if value != value:
+        raise _EqualsNothing
+    if isinstance(value, float):
+        if not value.is_integer():
+            return _pack(value)
+        value = int(value)
+    if -(2**63) <= value < 2**64:
+        return _pack(int(value))
+    digits = abs(value)
+    zeros = 0
+    step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
+    while step:
+        shorter, rest = divmod(digits, 10**step)
+        if rest:
+            step //= 2
+        else:
+            digits = shorter
+            zeros = zeros + step
+    return _scaled(value < 0, digits, zeros)
+
+
+def _decimal(value: Decimal) -> bytes:
+    if value.is_nan():  # comparing a signaling NaN would raise an error
+        raise _EqualsNothing
+    if value.is_infinite():
+        return _pack(float(value))
+    sign, digits, exponent = value.as_tuple()
+    assert isinstance(exponent, int)
+    count = len(digits)
+    while count and not digits[count - 1]:
+        count -= 1
+    if not count:
+        return _pack(0)
+    exponent += len(digits) - count
+    if exponent >= 0 and count + exponent <= 20:
+        return _number(int(value))
+    if exponent < 0:
+        near = float(value)
+        if Decimal.from_float(near) == value:  # `from_float` works in any decimal context
+            return _pack(near)
+    return _scaled(bool(sign), int(Decimal((0, digits[:count], 0))), exponent)
+
+
+def _scaled(negative: bool, digits: int, exponent: int) -> bytes:
+    return b"\xc1N" + _pack([negative, digits.to_bytes((digits.bit_length() + 7) // 8, "big"), exponent])

@@ -1,0 +1,169 @@
+"""Writes and linearizable reads as a caller sees them: how they are submitted, and their errors after a timeout."""
+
+from __future__ import annotations
+
+from math import inf
+
+import msgspec
+
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy
+from replidict.fsm import commands as cmd
+from replidict.fsm.values.codec import encode_key
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.proposals import JOB_ENDINGS, OVERLOADED, Write
+from replidict.local_copy.reads import Read
+from replidict.runtime.pauses import blame_pause
+
+
+class Prepared(msgspec.Struct, frozen=True, gc=False):
+    """An operation, its approximate size in bytes, and an operation to apply right before it (see `Write`)."""
+
+    operation: cmd.Operation
+    size: int
+    before: cmd.Operation | None = None
+
+
+NO_REVISION = 0
+"""No value ever has this revision, because revisions start at 1."""
+
+
+NOTHING = Prepared(cmd.Remove(encode_key(None), NO_REVISION), 1)
+"""A write that changes nothing."""
+
+
+def rounded(seconds: float) -> str:
+    """Format a number of seconds for an error message."""
+    return f"{float(f'{seconds:.3g}'):g}"
+
+
+def is_current(copy: DictCopy) -> bool:
+    """Whether this node already knows, without asking others, that its copy includes every acknowledged write and no
+    key that has expired."""
+    if copy.failure is not None:
+        raise_copy(copy.failure)
+    if copy.proposals.doubt is not copy.proposals.settled:
+        return False
+    replicated = copy.machine.coordination.clock
+    if replicated.deadlines and replicated.is_due(copy.cluster_clock.now()):
+        return False
+    consensus = copy.consensus
+    commit_index = consensus.state.commit_index
+    return consensus.clock() < consensus.read_index.lease_until and consensus.state.last_applied >= commit_index
+
+
+def is_recent(copy: DictCopy, max_staleness: float) -> bool:
+    """Whether the node's copy is known to include every write acknowledged at least `max_staleness` seconds ago."""
+    return copy.consensus.clock() - copy.consensus.read_index.fresh_as_of <= max_staleness
+
+
+def local_cause(copy: DictCopy, seconds: float) -> str | None:
+    """Explain a timeout by a pause of this process, its slow link or its backlog of writes, or return None."""
+    return (
+        blame_pause(seconds, "timeout=") or copy.slow_link() or (OVERLOADED if copy.proposals.is_overloaded else None)
+    )
+
+
+def _is_newcomer(copy: DictCopy) -> bool:
+    """Whether the node has `discover=`, and is not a member yet."""
+    status = copy.status()
+    return status.waiting_for is not None and not status.cluster_id
+
+
+def why_unanswered(copy: DictCopy, seconds: float) -> str:
+    """Explain why a request has had no answer within `seconds`, and what to do about it."""
+    if _is_newcomer(copy):
+        return f"this node has no leader. Check {copy.needed}"
+    return local_cause(copy, seconds) or f"no majority of the cluster could be reached in time. Check {copy.needed}"
+
+
+def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
+    """Return the error for a read that was not confirmed by a majority in time."""
+    if not seconds:  # for instance, because `transact` has spent its whole timeout on retries
+        return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
+    if cause := local_cause(copy, seconds):
+        return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {cause}")
+    who = "leader" if _is_newcomer(copy) else "majority of the cluster"
+    return ReadTimeout(
+        f"no {who} confirmed within {rounded(seconds)} s that this node is up to date: check "
+        f"{copy.needed}. Until then, only plain reads of this node's own copy work"
+    )
+
+
+def still_expiring(seconds: float) -> ReadTimeout:
+    """Return the error for a read that was confirmed, but has waited too long for overdue keys to be removed."""
+    return ReadTimeout(
+        f"so many keys or leases have expired at once that they were not all removed within {rounded(seconds)} s: try "
+        "again, allow more time, or read this node's own copy"
+    )
+
+
+def not_answered(copy: DictCopy, seconds: float) -> ReadTimeout:
+    """Return the error for a plain read of keys that are not copied, if no node has answered in time."""
+    why = local_cause(copy, seconds) or f"check {copy.needed}"
+    return ReadTimeout(
+        f"this process doesn't copy what was to be read, and no node answered within {rounded(seconds)} s: {why}. Only "
+        "the prefixes in copy= can be read without a node"
+    )
+
+
+def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
+    """Submit a linearizable read whose caller waits for up to `seconds`.
+
+    If callers in this process have given up on writes that may still be applied, the read first waits for a write that
+    changes nothing. The writes of a process are applied in order, so by then each abandoned write either has been
+    applied or never will be.
+    """
+    proposals = copy.proposals
+    doubt = proposals.doubt
+    if doubt is proposals.settled:
+        copy.reads.submit(read)
+        return
+
+    def answered() -> None:
+        if isinstance(nothing.error, NotCommitted):
+            read.answer(nothing.error)
+        else:
+            proposals.settled = doubt
+            copy.reads.submit(read)
+
+    nothing = Write(NOTHING.operation, NOTHING.size, answered)
+    proposals.submit(nothing)
+    proposals.expire(nothing, seconds)
+
+
+def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:
+    """Give up on a write that was not answered within `seconds`, and return the error for its caller."""
+    if isinstance(submitted.operation, JOB_ENDINGS) and copy.proposals.is_overloaded:
+        copy.proposals.detach(submitted, inf)
+        return OutcomeUnknown(
+            f"the end of this job was not confirmed within {rounded(seconds)} s. It will be recorded after this "
+            f"process's earlier writes, if the dict stays open. It waits because {copy.proposals.why_behind()}"
+        )
+    if copy.proposals.give_up(submitted):
+        if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:
+            return NotCommitted(copy.feature_level.why_not(submitted.level))
+        if cause := local_cause(copy, seconds):
+            return NotCommitted(
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {cause}"
+            )
+        if copy.consensus.state.leader is not None and copy.proposals.awaits_batch:
+            return NotCommitted(
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
+                f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
+            )
+        log = "" if copy.status().waiting_for else ", and see in the log of this node whether others refuse it"
+        return NotCommitted(
+            f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
+            f"applied and never will be. Check {copy.needed}{log}"
+        )
+    if cause := local_cause(copy, seconds):
+        return OutcomeUnknown(
+            f"this write was sent, but not confirmed within {rounded(seconds)} s: {cause}. The write may or may not be "
+            "applied. To find out, read from the same dict with linearizable=True, before you close it"
+        )
+    status = copy.status()
+    link = f". First check {copy.needed}" if status.unreachable_leader or status.waiting_for else ""
+    return OutcomeUnknown(
+        f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
+        f"applied. To find out, read from the same dict with linearizable=True, before you close it{link}"
+    )

@@ -1,0 +1,622 @@
+"""`DictCopy`, the base class of all copies of the dict."""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+from threading import get_ident
+from typing import Any, TypeVar
+
+from replidict.errors import (
+    HistoryLost,
+    ReadTimeout,
+    RemovedError,
+    ReplidictError,
+    StorageError,
+    raise_copy,
+    waits_for_itself,
+)
+from replidict.fsm.access.rights import Access, Touch
+from replidict.fsm.commands import DatedPut
+from replidict.fsm.outcomes import Changes, Item, Outcome
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.interfaces import ClusterTime, Consensus, Level
+from replidict.local_copy.leases import HeldLeases, do_nothing
+from replidict.local_copy.locks import LockRequests, holders_in, infos_of
+from replidict.local_copy.proposals import Proposals
+from replidict.local_copy.reads import Reads
+from replidict.local_copy.statistics import Statistics
+from replidict.local_copy.watch_history import Cursor, History, Interest
+from replidict.messages.effects import Row
+from replidict.options import Options
+from replidict.runtime.gil_monitor import GilMonitor
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Call, WaitLock, acquire, in_node_thread
+from replidict.runtime.watchdog import Stuck
+from replidict.status import LockInfo, Status
+
+logger = Logger(__name__)
+
+# -- postponed wakeups ------------------------------------------------------------------------------------------------
+#
+# Delays wake-ups until the end of a step, so that a caller that gets several answers is woken only once.
+
+
+class StepEnd:
+    """Calls that are delayed until the end of a node's step. Any thread may use `call`, but only the node's thread may
+    use the rest."""
+
+    def __init__(self) -> None:
+        self.stepping: int | None = None
+        """The id of the thread that is running a step, or None. A step sets this when it begins, and calls `end` when
+        it is over."""
+        self._waiting: deque[Callable[[], object]] = deque()
+
+    def call(self, function: Callable[[], object]) -> None:
+        """Call a function immediately or, if the calling thread is in a step, at the end of that step. The function
+        must not block or raise an exception."""
+        if self.stepping == get_ident():
+            self._waiting.append(function)
+        else:
+            function()
+
+    def end(self) -> None:
+        """End a step: make the delayed calls."""
+        # Reset this first, so that calls made during the loop, for instance by a finalizer, are not delayed.
+        self.stepping = None
+        while self._waiting:
+            self._waiting.popleft()()
+
+
+# -- local node -------------------------------------------------------------------------------------------------------
+#
+# `DictCopy` has what every copy of the dict needs for writes, reads, leases, locks and watches.
+#
+# A `RaftNode` is a member of the cluster. A `RemoteCopy` belongs to a process that uses another process's member. Both
+# apply the same log, but get it from different places. A `PartialCopy` is a remote copy that applies no log: its node
+# sends it the effects that concern it.
+#
+# The first reads of a copy follow these rules:
+#
+# 1. Readers never see a copy that may be older than what they have seen before, as after a kill.
+# 2. After that, they wait until a leader has confirmed the copy. Otherwise a program would take a key that this node
+#    has missed for absent, and overwrite it.
+# 3. Without a leader, the copy falls back to what it has: when a reader waits and `PATIENCE` is over, or when a
+#    reader's own timeout ends. From then on, no reader waits. A new node that is connected to a majority waits three
+#    times as long.
+# 4. A reader whose timeout ends also falls back if there is a leader, unless the copy has never had the cluster's data.
+
+
+OF_PARENT = "it belongs to the process that this one was forked from"
+
+STUCK_POLL = 0.25
+"""How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
+
+PATIENCE = 3.0
+"""For how many seconds after loading the first reads wait for a leader, or for `PATIENCE_ELECTIONS` if that is longer.
+Refused connections don't shorten this, because in a cold start some node is always the first."""
+
+PATIENCE_ELECTIONS = 6
+"""The same limit, in election timeouts."""
+
+FALLBACK_TIME = 10.0
+"""How long a reader waits for the copy's thread to fall back, in seconds. That is immediate unless the thread is
+stuck."""
+
+Returned = TypeVar("Returned")
+
+
+def blame_link_to_leader(node: str, leader: str, behind: float, options: Options) -> str | None:
+    """Explain a timeout by the link between a node and its leader, if the node is many seconds `behind`.
+
+    A leader without a majority soon steps down. So if the node still hears from one, the majority is fine.
+    """
+    if not 4 * options.election_timeout < behind < inf:
+        return None
+    return (
+        f"{node} is {behind:.1f} s behind its leader, {leader}. The link between them is slow or loses packets, or one "
+        "of them is overloaded. Check `replidict members`"
+    )
+
+
+class DictCopy(ABC):
+    """The base class of all copies of the dict. Each copy is run by one thread."""
+
+    cluster_clock: ClusterTime
+    feature_level: Level
+
+    wait: Callable[[threading.Lock, bool, float], bool] = staticmethod(acquire)
+    """Waits for a lock. Takes the lock and the arguments of `Lock.acquire`. Test clusters replace this function and
+    `clock` to skip time."""
+
+    clock: Callable[[], float]
+    """The clock that callers use for their timeouts, in seconds."""
+
+    wall_clock: Callable[[], float] = staticmethod(lambda: time.time())
+    """Returns the Unix time, for schedules. A simulated node has its own."""
+
+    prefixes: tuple[str, ...] | None = None
+    """The prefixes of the keys that this copy has, or None if it has the whole state. "" includes the keys that are not
+    str, and only a process with a token has that. Until the copy is readable, the prefixes may still change (see
+    `PartialCopy`)."""
+
+    mirrored_changes: History | None = None
+    """Which keys have changed recently, if this copy is partial. Its `history` doesn't say that."""
+
+    access: Access | None = None
+    """What the token of this process allows, or None if it has none. Valid once the copy may be read. The node enforces
+    it, so this only serves to raise errors early."""
+
+    timeout = 10.0
+    """How long a plain read waits for the copy to become readable, in seconds."""
+
+    def __init__(
+        self, machine: StateMachine, consensus: Consensus, level: Level, options: Options, wake: Callable[[], None]
+    ) -> None:
+        self.machine = machine
+        self.consensus = consensus
+        self.clock = consensus.clock
+        self.history = History(machine, options.history_entries, options.history_bytes)
+        self.statistics = Statistics(consensus.clock)
+        self.proposals = Proposals(consensus, options, wake, level, self.statistics, self.slow_link)
+        self.reads = Reads(consensus, machine.coordination, wake)
+        gil = GilMonitor(options.switch_interval)
+        self.gil = gil
+        self.leases = HeldLeases(consensus, machine, self.proposals, lambda: gil.wait)
+        self.locks = LockRequests(consensus, machine, self.proposals, self.leases)
+        self.step_end = StepEnd()
+        self.failure: ReplidictError | None = None
+        self.read_only: StorageError | None = None
+        """The error that writes raise since the node's files were lost, or None."""
+        self.stuck: Stuck | None = None
+        self._wake = wake
+        self._calls: deque[Call[Any]] = deque()
+        self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
+        self.is_readable = True
+        """Whether the copy may be read. False during the waits of rules 1 and 2."""
+        self.is_unconfirmed = False
+        """Whether readers wait only for a leader's confirmation (rule 2), so that the copy could fall back."""
+        self._patience = max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
+        self._patient_until = consensus.clock() + self._patience
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def call(
+        self, function: Callable[[], Returned], done: Callable[[], object] | None = None, *, reads: bool = False
+    ) -> Call[Returned]:
+        """Have the node's thread run a function at the beginning of its next step. Any thread may call this.
+
+        If the function raises `StorageError` or `RemovedError`, that also stops the node. When a node stops, it refuses
+        all calls that have not begun. `done` is called when the call has ended, usually by the node's thread. With
+        `reads`, the function does not run until the copy may be read.
+        """
+        call = Call(function, done)
+        if reads and not self.is_readable:
+            self._held_calls.append(call)
+            if self.is_readable:  # check again, because `show_copy` sets `is_readable` before it empties the queue
+                self._release_calls()
+        else:
+            self._calls.append(call)
+        # Check after queueing, because `failure` is set before the queued calls are refused.
+        if self.failure is not None and call.withdraw():
+            raise_copy(self.failure)
+        self._wake()
+        return call
+
+    def forget_call(self, call: Call[Any]) -> None:
+        """Drop a call that may still be waiting until the copy may be read, because its caller has given up."""
+        with suppress(ValueError):
+            self._held_calls.remove(call)
+
+    @contextmanager
+    def awaiting_copy(self, done: Callable[[], object] | None = None) -> Iterator[Call[None]]:
+        """Yield a call that ends when the copy may be read, and forget it at the end of the block."""
+        call = self.call(do_nothing, done, reads=True)
+        try:
+            yield call
+        finally:
+            self.forget_call(call)
+
+    def call_and_wait(self, function: Callable[[], Returned]) -> Returned:
+        """Run a function as `call` does, wait for it, and return its result. Raises `ReplidictError` if the calling
+        thread is a node's thread, or `StorageError` if the node's thread is stuck."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "nothing was done")
+        call = self.call(function)
+        while not call.wait(STUCK_POLL):
+            if (stuck := self.stuck) is not None and stuck.on != "process":
+                call.withdraw()
+                raise StorageError(f"this node has been stuck on its {stuck.on} for {stuck.seconds:.0f} s: see its log")
+        return call.result()
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the copy has yet to arrive from another process. Until it has, this process knows neither the node's
+        address nor its revision. A member loads its copy when it is opened."""
+        return False
+
+    @property
+    @abstractmethod
+    def lacks_data(self) -> bool:
+        """Whether this is the copy of a new member that has yet to receive the cluster's data. Plain reads work, but
+        nothing may hand out such a copy as a whole. Valid once the copy may be read."""
+
+    @property
+    @abstractmethod
+    def is_new(self) -> bool:
+        """Whether this copy's node has never had the cluster's data. Unlike `lacks_data`, this includes a founder."""
+
+    def request_fallback(self) -> bool:
+        """Have the copy fall back for a reader whose timeout has ended. Returns False if it may not (rules 1 and 4)."""
+        if self.is_unconfirmed and not self._expects_data:
+            self.call(self.fall_back)
+            return True
+        return self.is_readable
+
+    @property
+    def expects_confirmation(self) -> bool:
+        """Whether a leader may soon confirm the copy. A reader that can do without it should not make it fall back."""
+        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._end_of_patience())
+
+    @property
+    def _expects_data(self) -> bool:
+        return self.is_new and self.has_leader
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether a leader is known."""
+        return self.consensus.state.leader is not None
+
+    def await_copy(self, seconds: float | None = None) -> None:
+        """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
+
+        Raises `ReplidictError` if the wait times out. If the node has stopped, raises the error that stopped it.
+        """
+        if not self.is_readable:
+            if in_node_thread():
+                self.check_readable_in_node_thread()
+                return
+            seconds = self.timeout if seconds is None else seconds
+            done = WaitLock()
+            done.acquire()
+            with self.awaiting_copy(done.release):
+                is_shown = self.wait(done, True, seconds)
+                if not is_shown and self.request_fallback():
+                    is_shown = self.wait(done, True, FALLBACK_TIME)
+                if not is_shown:
+                    raise self.copy_timeout(seconds)
+        if self.failure is not None:
+            raise_copy(self.failure)
+
+    def check_readable_in_node_thread(self) -> None:
+        """A node's thread can't wait, so it reads an unconfirmed copy as it is. Raises `ReplidictError` if that would
+        break rule 1."""
+        if not (self.is_unconfirmed or self.is_readable):
+            raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
+
+    def look(self, function: Callable[[], Returned]) -> Returned:
+        """Wait until the copy may be read. Then run a function that reads it, in the same way as `call_and_wait`."""
+        self.await_copy()
+        return self.call_and_wait(function)
+
+    def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of one lock, or of all locks, as soon as the copy may be read. It must have all keys."""
+        self.await_copy()
+        return infos_of(holders_in(self.machine, name), self.cluster_clock.now())
+
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        """Return the error for a read that has waited too long for the copy."""
+        if self.is_unconfirmed:
+            return ReadTimeout(
+                f"this node has just been opened, and has not received the cluster's data within {seconds:.3g} s. Try "
+                "again, or call wait_ready() with more time"
+            )
+        return ReadTimeout(
+            f"this node was killed, or lost power, and within {seconds:.3g} s no leader told it whether its copy is as "
+            f"new as what it showed before: check {self.needed}. A backup of this node, restored elsewhere, shows what "
+            "it surely has"
+        )
+
+    @abstractmethod
+    def status(self) -> Status:
+        """Return the status of this node, without waiting for the node's thread."""
+
+    @property
+    def needed(self) -> str:
+        """The part of an error message that says what to check if no leader can be reached."""
+        status = self.status()
+        if status.waiting_for is not None and not status.cluster_id:
+            return f"why {status.address} is not a member yet: it is waiting for {status.waiting_for}"
+        if status.unreachable_leader is not None:
+            return (
+                f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "
+                "down, although other members reach both"
+            )
+        if status.waiting_for is not None:
+            return f"the members: {status.address} is waiting for {status.waiting_for}"
+        return "that a majority of the peers is running and reachable"
+
+    @abstractmethod
+    def round_trips(self) -> dict[str, float]:
+        """Return the round trip to each member in seconds, by address, if this process runs or shares the leader."""
+
+    @abstractmethod
+    def slow_link(self) -> str | None:
+        """Describe the slow link that holds up this process's calls, if one is known."""
+
+    def _with_faults(self, status: Status) -> Status:
+        """Add to a status that writes are queued, or that the node is read-only or stuck."""
+        if (queued := self.proposals.queued) != status.queued_writes:
+            status = replace(status, queued_writes=queued)
+        if self.read_only is not None:
+            status = replace(status, read_only=str(self.read_only))
+        if (stuck := self.stuck) is not None:
+            # The others have probably elected another leader by now.
+            role = "follower" if status.role in ("leader", "candidate") else status.role
+            status = replace(status, role=role, is_leader=False, leader=None, failure_tolerance=0)
+            status = replace(status, stuck_on=stuck.on, stuck_seconds=stuck.seconds)
+        return status
+
+    def fail_calls(self, failure: ReplidictError) -> None:
+        """Make every call and every read raise this error from now on."""
+        self.failure = failure
+        self.machine.withhold(partial(raise_copy, failure))
+        self.is_readable = True  # so that no reader waits any more
+        self.is_unconfirmed = False
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+    #
+    # What callers need to know besides keys and values, which they read through a `Keyspace`. Any thread may ask, and
+    # no query waits.
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last change that was applied."""
+        return self.machine.revision
+
+    @property
+    def shown_revision(self) -> int:
+        """The revision of the last change that readers can see."""
+        return self.machine.shown_revision
+
+    def copies(self, text: object) -> bool:
+        """Whether this copy has the given key if it exists, or all keys with the given prefix."""
+        prefixes = self.prefixes
+        return prefixes is None or (text.startswith(prefixes) if isinstance(text, str) else "" in prefixes)
+
+    def lists(self, prefix: str) -> bool:
+        """Whether this copy has all keys with the given prefix that this process may read."""
+        if self.copies(prefix):
+            return True
+        access = self.access
+        return access is not None and not access.reads_all and all(map(self.copies, access.visible(prefix)))
+
+    @property
+    def reads_all(self) -> bool:
+        """Whether this process may read all keys."""
+        return self.access is None or self.access.reads_all
+
+    def check_access(self, touch: Touch) -> None:
+        """Raise `AccessDenied` if this process has a token that doesn't allow this."""
+        if self.access is not None:
+            self.access.check(touch)
+
+    def is_fully_labelled(self) -> bool:
+        """Whether every value of a custom codec has a label (see `fsm.values.custom_codec`)."""
+        return self.machine.is_fully_labelled()
+
+    def is_lease_open(self, lease: int) -> bool:
+        """Whether the lease with this id has been granted, and has not ended."""
+        return lease in self.machine.coordination.clock.leases.entries
+
+    def lease_has_keys(self, lease: int) -> bool:
+        """Whether any key is attached to the lease with this id. Only the node's thread may call this."""
+        return self.is_lease_open(lease) and bool(self.machine.coordination.leases.keys_of(lease, 1))
+
+    @property
+    def knows_tokens(self) -> bool:
+        """Whether this copy has the record of any access token. A partial copy has none."""
+        return bool(self.machine.coordination.tokens.by_id)
+
+    @property
+    def lock_names(self) -> Collection[str]:
+        """The names of the locks that transactions hold or wait for."""
+        return self.machine.coordination.locks.of_transactions.keys()
+
+    @property
+    def keeps_wall_deadlines(self) -> bool:
+        """Whether the cluster is known to be at a feature level at which a ttl can have a wall-clock deadline."""
+        return self.machine.level >= DatedPut.level
+
+    def wall_deadline_of(self, item: Item) -> int:
+        """Return the Unix time in milliseconds at which an adapter's entry ends, or 0 if its ttl has no such time."""
+        return item.wall_ms if type(item) is Row else self.machine.coordination.leases.wall_deadline(item.position)
+
+    def deadline_of(self, row: Item) -> int | None:
+        """Return when a key expires that was read from a partial copy or through its node, or None if it never does."""
+        assert isinstance(row, Row)
+        of_lease = None if row.lease is None else self.machine.coordination.clock.leases.get(row.lease)
+        return min((each for each in (row.deadline, of_lease) if each is not None), default=None)
+
+    @property
+    def origin(self) -> str:
+        """The part of the cluster's identity that `restore` and `recover` keep. Empty if this copy doesn't have it."""
+        return self.machine.system_rows.encoded.get("identity", b"").decode()
+
+    @property
+    def known_series(self) -> Collection[str]:
+        """The prefixes of streams and queues that are known to exist."""
+        return self.machine.coordination.queues.series
+
+    def note_series(self, prefix: str) -> None:  # noqa: B027 -- a full copy knows them all
+        """Remember that the node has a stream or queue with this prefix."""
+
+    def cursor(self, interest: Interest, wake: Callable[[], object], after: int | None = None) -> Cursor:
+        """Open a cursor for the changes after a revision, or after the last one that readers can see. Raises
+        `HistoryLost` if it is already known that they were dropped."""
+        while after is None:
+            with suppress(HistoryLost):  # raised if the history has just dropped changes after `newest`
+                return Cursor(self.history, interest, wake, self.history.newest)
+        return Cursor(self.history, interest, wake, after)
+
+    def last_read(self, key: bytes) -> bytes | None:
+        """Return the value that an encoded key had when it was read through the node, if that was recently. It may be
+        outdated, so it is only good for warnings."""
+        return None
+
+    def pin(self, key: bytes) -> Callable[[], object]:
+        """Keep this encoded key in the copy, as of the next write, until the returned function is called."""
+        return do_nothing
+
+    def has_job(self, request: int) -> bool:
+        """Whether a worker's request holds a job."""
+        return request in self.machine.coordination.queues.held
+
+    def why_taken_away(self, request: int) -> str | None:
+        """Return why the cluster has taken the job from a request whose lease was open, or None if it has not."""
+        return self.machine.coordination.queues.taken_away.get(request)
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def step(self) -> None:
+        """Do everything that is due. If this raises an exception, the node must be stopped."""
+
+    @abstractmethod
+    def idle_until(self) -> float:
+        """Return the time at which the next step is due, if nothing happens before then."""
+
+    @abstractmethod
+    def is_due(self, due: float) -> bool:
+        """Return whether a step is due. Called after polling for new messages. `due` is what `idle_until` last
+        returned."""
+
+    def keep_alive(self) -> None:  # noqa: B027 -- only a member has something to do
+        """Called regularly in the middle of long work (see `runtime.long_work`)."""
+
+    def has_new_calls(self) -> bool:
+        """Whether a write or a linearizable read has been under way since this method was last called."""
+        called = self.proposals.called or self.reads.called
+        if called:
+            self.proposals.called = False
+            self.reads.called = False
+        return called
+
+    def become_read_only(self, why: str) -> None:
+        """Fail all writes, linearizable reads and leases from now on, because the node's files were lost. Plain reads
+        continue."""
+        error = StorageError(why)
+        self.read_only = error
+        self.proposals.stop(error)
+        self.reads.become_read_only(error)
+        self.leases.stop(why)
+        self.fall_back()
+
+    def withhold_copy(self) -> None:
+        """Make readers wait until `show_copy` is called."""
+        self.is_readable = False
+        self.machine.withhold(self._shown_copy)
+
+    def show_copy(self) -> None:
+        """Let readers use the copy."""
+        self.machine.reveal()
+        self.is_readable = True
+        self.is_unconfirmed = False
+        self._release_calls()
+
+    def show_when_confirmed(self, is_confirmed: bool) -> None:
+        """Call this in each step while the copy is withheld, once it has passed rule 1."""
+        if is_confirmed:
+            self.show_copy()
+            return
+        if not self.is_unconfirmed:  # however long loading took, the node now needs time to find a leader
+            self._patient_until = self.consensus.clock() + self._patience
+            self.is_unconfirmed = True
+        if self.consensus.clock() >= self.fallback_due():
+            self.fall_back()
+
+    def fallback_due(self) -> float:
+        """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
+        if self.is_unconfirmed and self._held_calls and not self.has_leader:
+            return self._end_of_patience()
+        return inf
+
+    def _end_of_patience(self) -> float:
+        """Return the time until which the first reads wait for a leader."""
+        extra = 2 * self._patience if self._is_founding() else 0.0
+        return self._patient_until + extra
+
+    def _is_founding(self) -> bool:
+        """Whether a new node is connected to a majority. Founders wait for the absent ones (see `node.founder_check`),
+        and only then begin an election, so a reader needs the time for both."""
+        if not self.is_new:
+            return False
+        connected, peers = self._count_peers()
+        return connected > 0 and 2 * connected >= peers
+
+    def _count_peers(self) -> tuple[int, int]:
+        """Return to how many peers the node is connected, and how many it has."""
+        status = self.status()
+        return len(status.connected), len(status.peers)
+
+    def fall_back(self) -> None:
+        """Show the copy, with a warning, if readers wait only for a leader's confirmation."""
+        if self.is_unconfirmed:
+            logger.warning(
+                "%s: no leader has confirmed this node's copy since it was opened, so plain reads may lack keys or "
+                "return old values. To wait for current data, call wait_ready() and check its result",
+                self.consensus.address,
+            )
+            self.show_copy()
+
+    def _shown_copy(self) -> dict[Any, Any]:
+        self.await_copy()
+        return self.machine.readable if self.is_readable else self.machine.items  # the latter in a node's thread
+
+    def _release_calls(self) -> None:
+        while True:
+            try:
+                self._calls.append(self._held_calls.popleft())
+            except IndexError:
+                return
+
+    @abstractmethod
+    def stop(self, failure: ReplidictError) -> None:
+        """Stop the node: fail all waiting calls, and release files and sockets."""
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Answer the callers of an entry that was just applied."""
+        self.history.follow()  # first, because a caller may look for the change as soon as its write returns
+        self.proposals.on_outcome(outcome)
+
+    def on_snapshot_installed(self) -> None:
+        """Check everything that waits for a change, because the state was replaced by a snapshot."""
+        self.history.reset()
+        self.statistics.begin_at(self.machine.revision)
+        self.proposals.on_snapshot_installed()
+        self.leases.recheck_all()
+        self.locks.recheck_all()
+
+    def on_changes(self, changes: Changes) -> None:
+        """Tell this process's leases and lock requests what the applied entries have changed."""
+        self.leases.on_rows_changed(changes.system_rows)
+        self.locks.on_requests_changed(changes.requests)
+
+    def _answer_calls(self) -> None:
+        # Only the calls queued so far: new ones could keep this loop running for ever.
+        for _ in range(len(self._calls)):
+            error = self._calls.popleft().run()
+            if isinstance(error, StorageError | RemovedError) or not isinstance(error, Exception | None):
+                raise error
+
+    def _refuse_calls(self, failure: ReplidictError) -> None:
+        self._release_calls()
+        while self._calls:
+            self._calls.popleft().refuse(failure)

@@ -1,0 +1,307 @@
+"""Writes that return a future, so that one thread can have many of them in flight.
+
+Rules:
+
+1. Callbacks run one at a time, in a separate thread. A slow callback delays only other callbacks, never the node or a
+   thread that waits for a future.
+2. Every future is resolved, even if the node stops or no answer arrives. All futures have the same timeout, so they
+   expire in the order in which they were submitted.
+3. If the unanswered writes exceed `BACKLOG_BYTES`, `submit` queues its write and then waits for earlier ones. Other
+   callers need no such limit, because each waits for its own write. The package's own threads and event loops never
+   wait here: the earlier writes, or the rest of the program, may depend on them.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from operator import attrgetter
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.errors import (
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    counted,
+    raise_copy,
+    waits_for_itself,
+)
+from replidict.fsm import commands as cmd
+from replidict.local_copy.calls import given_up
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.proposals import Write
+from replidict.local_copy.waiting import LEADER_POLL
+from replidict.runtime.cancellation import is_interrupted
+from replidict.runtime.fork_hooks import process_id
+from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.operating_system import system_timeout
+from replidict.runtime.threads import Latch, OwnThread, clock, in_node_thread, in_own_thread
+
+logger = Logger(__name__)
+
+
+CALLBACKS_WITHIN = 10.0
+"""How long `join` waits for callbacks to finish, in seconds. There must be a limit, because a callback may itself be
+waiting for something that the caller of `close` holds, such as a lock."""
+
+ELECTION_TIME = 1.0
+"""For how many seconds submitted writes and running work get to finish after Ctrl-C, although there is no leader."""
+
+BACKLOG_BYTES = 32 * 1024 * 1024
+"""How much memory unanswered writes may take."""
+
+FUTURE_BYTES = 2048
+"""How much memory a write takes besides its key and value. So at most 16,384 writes are unanswered."""
+
+CHECK_BYTES = BACKLOG_BYTES // 16
+"""`submit` waits until there is this much room, so that it needn't check, or sleep, for each write."""
+
+
+class _WriteFuture(Future[Any]):
+    """The future of one write.
+
+    `result` waits for the write itself. It needs neither the lock that every `Future` contains nor the thread that runs
+    callbacks, so a signal handler or a callback can call it.
+    """
+
+    offset: int
+    """The total size of all writes that were submitted up to this one."""
+
+    def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
+        super().__init__()
+        self._futures = futures
+        self._asked = False
+        self.set_running_or_notify_cancel()
+        self.deadline = clock() + seconds
+        self._seconds = seconds
+        self._process = process_id()
+        self._dict = d  # keeps the dict open until the write is done
+        self._answered = Latch()
+        self.write: Write | None = Write(operation, size, self._on_answer, None, seconds)
+        self._outcomes: dict[str, object] = {}
+        self.told = False  # set right before the callbacks run
+
+    def _on_answer(self) -> None:
+        self._answered.set()
+        self._futures.answered.put(self)
+
+    @override
+    def done(self) -> bool:
+        return bool(self._outcomes)
+
+    @override
+    def running(self) -> bool:
+        return not self.done()
+
+    @override
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        self._asked = True
+        super().add_done_callback(fn)
+
+    @override
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        outcome = self._wait(timeout)
+        return outcome if isinstance(outcome, ReplidictError) else None
+
+    @override
+    def result(self, timeout: float | None = None) -> Any:
+        outcome = self._wait(timeout)
+        if isinstance(outcome, ReplidictError):
+            raise_copy(outcome)
+        return outcome
+
+    def _wait(self, timeout: float | None) -> object:
+        self._asked = True
+        left = max(self.deadline - clock(), 0.0)
+        if not self._outcomes and not self._answered.is_set:
+            if self._process != process_id():
+                return OutcomeUnknown("the process that this one was forked from made this write, and gets its result")
+            if in_node_thread():
+                raise waits_for_itself(ReplidictError, "this future is not done")
+            if not self._answered.wait(left if timeout is None else min(left, timeout)) and clock() < self.deadline:
+                raise TimeoutError
+        return self.settle()
+
+    def await_answer(self) -> None:
+        """Wait until the write is answered or has timed out, without retrieving its result."""
+        if not self._answered.wait(self.deadline - clock()):
+            self.settle()
+
+    def await_while_led(self, at_least_until: float) -> None:
+        """Like `await_answer`, but give up as soon as there is no leader and that time has passed."""
+        while clock() < self.deadline and (self._futures.copy.has_leader or clock() < at_least_until):
+            if self._answered.wait(LEADER_POLL):
+                break
+        self.settle()
+
+    def settle(self) -> object:
+        """Return the write's result or error. If there is no answer yet, the first call gives up on the write, and
+        later calls return the same error."""
+        write = self.write
+        if write is None:
+            return self._outcomes["it"]
+        if self._answered.is_set:
+            try:
+                outcome: object = self._futures.copy.leases.result_of(write)
+            except ReplidictError as error:
+                outcome = error
+        else:
+            outcome = given_up(self._futures.copy, write, self._seconds)
+        outcome = self._outcomes.setdefault("it", outcome)
+        write.done = lambda: None
+        self.write = None  # this line and the next one break reference cycles
+        self._dict = None
+        return outcome
+
+    def tell(self) -> None:
+        """Resolve the future. This also runs its callbacks."""
+        outcome = self.settle()
+        if isinstance(outcome, ReplidictError):
+            self.set_exception(outcome)
+        else:
+            self.set_result(outcome)
+
+    def __del__(self) -> None:
+        outcome = getattr(self, "_outcomes", {}).get("it")  # missing if `__init__` raised
+        if isinstance(outcome, ReplidictError) and not self._asked:
+            self._futures.unchecked.append(outcome)
+            self._futures.answered.put(None)
+
+
+class Futures:
+    """The futures of one node. The first future starts the thread that runs their callbacks. None of the methods holds
+    a lock."""
+
+    def __init__(self, copy: DictCopy, thread_name: str) -> None:
+        self.copy = copy
+        self.answered: SimpleQueue[_WriteFuture | None] = SimpleQueue()
+        """Futures whose writes have been answered. A None in the queue just wakes the thread."""
+        self.unchecked: deque[ReplidictError] = deque()
+        """The errors of failed writes whose futures were dropped before anyone retrieved the result."""
+        self._under_way: deque[_WriteFuture] = deque()
+        self._log_throttle = LogThrottle(copy.consensus.address)
+        self._idle = False  # whether the thread is waiting without a timeout
+        self._over = False
+        self._offset = 0  # threads may overwrite each other's additions, which only makes the limit less exact
+        self._room_until = BACKLOG_BYTES  # the offset up to which there is known to be room
+        self._thread = OwnThread(self._run, thread_name)
+
+    def submit(self, operation: cmd.Operation, size: int, seconds: float, d: object) -> Future[Any]:
+        """Submit an operation of about `size` bytes, and return its future. `seconds` is the timeout, which must be the
+        same in all calls (rule 2). The dict `d` stays open until the future is done.
+
+        The future can't be cancelled. It gets the result, or the error that `write` would raise. This method itself
+        raises `NotCommitted` if no thread can be started, or the node's `failure` if the node has stopped.
+        """
+        if self.copy.failure is not None:
+            raise_copy(self.copy.failure)
+        try:
+            self._thread.start()
+        except RecursionError:
+            raise
+        except RuntimeError as error:
+            raise NotCommitted(f"this write was not sent: no thread can be started for futures: {error}") from error
+        future = _WriteFuture(self, operation, size, seconds, d)
+        offset = self._offset + size + FUTURE_BYTES
+        future.offset = offset
+        self._offset = offset
+        assert future.write is not None
+        self.copy.proposals.submit(future.write)
+        self._under_way.append(future)
+        # Check `_idle` only after adding the future, because `_next_timeout` sets it before it looks for futures.
+        if self._idle:
+            self.answered.put(None)  # wake the thread: there is a deadline now
+        if offset > self._room_until:
+            self._await_room(offset)
+        return future
+
+    def _await_room(self, offset: int) -> None:
+        """Wait until enough of the writes before this offset are answered or have timed out (rule 3)."""
+        running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+        if in_node_thread() or in_own_thread() or (running_loop is not None and running_loop() is not None):
+            return
+        earlier = self._under_way.copy()
+        if excess := bisect_right(earlier, offset + CHECK_BYTES - BACKLOG_BYTES, key=attrgetter("offset")):
+            last = earlier[excess - 1]
+            del earlier  # so that the others are freed as soon as they are resolved
+            last.await_answer()
+        self._room_until = max(self._room_until, offset + CHECK_BYTES)
+
+    def await_answers(self) -> None:
+        """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""
+        futures = [future for future in self._under_way.copy() if not future.told]
+        if futures and is_interrupted():
+            at_least_until = clock() + ELECTION_TIME
+            for future in futures:
+                future.await_while_led(at_least_until)
+        failures = [future.exception() for future in futures]
+        failures = [failure for failure in failures if failure is not None]
+        if failures:
+            logger.warning(
+                "%s: %s had failed when this dict was closed, the first with %r",
+                *(self.copy.consensus.address, counted(len(failures), "submitted write"), failures[0]),
+            )
+
+    def finish(self) -> None:
+        """Let the thread exit once all futures are resolved. Called when the node has stopped."""
+        self._over = True
+        self.answered.put(None)
+
+    def join(self) -> None:
+        """Wait up to `CALLBACKS_WITHIN` seconds for the thread to exit. Call `finish` first."""
+        if not self._thread.join(CALLBACKS_WITHIN):
+            logger.warning("%s: a callback of a future is not done yet", self.copy.consensus.address)
+
+    def _log_unchecked_errors(self) -> None:
+        while self.unchecked:
+            text = f"a submitted write has failed, and nobody asked for its result: {self.unchecked.popleft()}"
+            self._log_throttle.log("submitted writes", clock(), text)
+        self._log_throttle.tick(clock())
+
+    def _run(self) -> None:
+        while True:
+            self._log_unchecked_errors()
+            try:
+                future = self.answered.get(timeout=self._next_timeout())
+            except Empty:
+                self._expire()
+                continue
+            if future is not None:
+                self._resolve(future)
+            elif self._over and self.answered.empty():
+                break
+            del future  # otherwise its result would stay in memory until the next future is done
+        self._log_unchecked_errors()
+
+    def _next_timeout(self) -> float | None:
+        """Return how long to wait for the next answer, or None if no write is in flight."""
+        self._idle = True
+        under_way = self._under_way
+        while under_way and under_way[0].told:
+            under_way.popleft()
+        if not under_way:
+            return None
+        self._idle = False
+        return system_timeout(max(under_way[0].deadline - clock(), 0.0))
+
+    def _expire(self) -> None:
+        """Resolve the futures whose timeout has expired."""
+        now = clock()
+        while self._under_way and self._under_way[0].deadline <= now:
+            self._resolve(self._under_way.popleft())
+
+    def _resolve(self, future: _WriteFuture) -> None:
+        """Resolve a future. If one of its callbacks raises, the error is logged."""
+        if future.told:
+            return
+        future.told = True
+        try:
+            future.tell()
+        except BaseException:
+            logger.exception("%s: a callback of a future failed", self.copy.consensus.address)

@@ -1,0 +1,305 @@
+"""Reads several keys as they were at the same moment. Such a read never blocks the thread that applies log entries,
+and waits for it only briefly (see `PAUSES`).
+
+Rules:
+
+1. Before a log entry changes anything, `revision` is increased. Then all changes of the entry become visible at once,
+   and `settled` is set to the same number as `revision`. So if `revision` is the same before and after a read, at
+   most one entry became visible during the read: the one that was being applied when the read began. If `settled` was
+   equal to `revision` at that time, there was no such entry.
+2. A page of sorted keys is read from the dict itself. If the dict keeps changing during the read, the page is read
+   from a copy of the whole dict instead.
+3. Expired keys are hidden before an entry removes them. Hiding them replaces `readable`, but leaves `revision`
+   unchanged.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from threading import get_ident
+from typing import Any, TypeAlias, TypeVar
+
+from typing_extensions import override
+
+from replidict.fsm.key_index import Ends, KeyIndex
+from replidict.fsm.key_map import FrozenPairs, FrozenView
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.state_machine import StateMachine
+from replidict.runtime.fork_hooks import in_forked_child
+from replidict.runtime.gil import pause
+from replidict.runtime.threads import in_node_thread
+
+Result = TypeVar("Result")
+Find: TypeAlias = Callable[[str], Item | None]
+
+TRIES = 3
+"""How many times a read is attempted on the live dict before it falls back to a copy."""
+
+PAUSES = 50
+"""The maximum number of times that a read pauses to let the thread that applies log entries finish an entry. There must
+be a limit, because the read may run in a signal handler that has interrupted that thread."""
+
+_filling = threading.Lock()
+_fillers: set[int] = set()  # the id of the thread that holds `_filling`, if any
+
+
+def _after_fork_in_child() -> None:
+    global _filling
+    _filling = threading.Lock()  # the thread that held the old lock does not exist in the child
+    _fillers.clear()
+
+
+in_forked_child(_after_fork_in_child)
+
+
+def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[int, Result]:
+    """Call `read`. Returns two values: the last revision that the result is sure to include, and the result.
+
+    Calls `read` again if more than one log entry may have become visible in the meantime, so `read` must be quick.
+    """
+    while True:
+        settled = machine.settled
+        revision = machine.revision
+        readable = machine.readable
+        found = read()
+        if machine.revision == revision and machine.readable is readable:
+            return settled, found
+
+
+def find_together(machine: StateMachine, keys: Sequence[Hashable]) -> list[Item | None]:
+    """Return the item of each key, or None, all from the same moment."""
+    for _ in range(TRIES):
+        _await_entry(machine)
+        settled = machine.settled
+        readable = machine.readable
+        found = [*map(machine.find, keys)]
+        if machine.revision == settled == machine.settled and machine.readable is readable:
+            return found
+    return [*map(machine.copy().get, keys)]
+
+
+def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | None, int | None]:
+    """Return the item of a key, and the time on the cluster's clock at which the key expires. Both are from the same
+    moment. `find` looks the key up, in the whole dict or in a sub-dict. The item is None if the key is absent, and the
+    time is None if the key doesn't expire."""
+    for _ in range(PAUSES):
+        settled = machine.settled
+        revision = machine.revision
+        item = find(key)
+        deadline = None if item is None else machine.coordination.leases.deadline(item.position)
+        if item is None or settled == revision == machine.revision or in_node_thread():
+            break
+        pause()  # an entry is being applied, and may have changed only one of the two so far
+    return item, deadline
+
+
+def with_deadlines(
+    machine: StateMachine, find: Find, read: Callable[[], list[tuple[str, Item]]]
+) -> list[tuple[str, Item, int | None]]:
+    """Call `read`, and add to each pair the time at which its key expires, as `with_deadline` does.
+
+    The deadlines are read after the pairs. If one of these keys is written in between, everything is read again. If
+    that happens `TRIES` times in a row, that key gets the deadline of the later write.
+    """
+    for _ in range(TRIES):
+        found = [(key, item, *with_deadline(machine, find, key)) for key, item in read()]
+        if all(present is not None and present.revision == item.revision for _, item, present, _ in found):
+            break
+    return [(key, item, deadline) for key, item, _, deadline in found]
+
+
+def keys_in_order(
+    machine: StateMachine, prefix: str, after: str | bytes | None, limit: int | None
+) -> tuple[list[str], list[bytes]]:
+    """Return up to `limit` keys that begin with `prefix`, starting after the key `after`.
+
+    The result is two lists. The first contains the str keys, sorted by code point. The second contains all other keys
+    in encoded form, sorted by their bytes. If there is a prefix, the second list is empty. If `after` is bytes, it is
+    one of these encoded keys, and the first list is empty.
+    """
+
+    def read(index: KeyIndex, find: object) -> tuple[list[str], list[bytes]] | None:
+        texts = [] if isinstance(after, bytes) else index.texts(prefix, after, limit)
+        left = None if limit is None or texts is None else limit - len(texts)
+        others = [] if prefix or left == 0 else index.others(after if isinstance(after, bytes) else None, left)
+        return None if texts is None or others is None else (texts, others)
+
+    return _at_rest(machine, prefix, read)[1]
+
+
+def pairs_in_order(
+    machine: StateMachine, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+) -> tuple[int, list[tuple[str, Item]]]:
+    """Find up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`. They are sorted by the
+    code points of their keys, in descending order if `reverse` is True.
+
+    Returns two values: the last revision that the pairs are sure to include, and the pairs.
+    """
+
+    def read(index: KeyIndex, find: Find) -> list[tuple[str, Item]] | None:
+        keys = index.texts(prefix, after, limit, reverse)
+        return None if keys is None else [(key, item) for key in keys if (item := find(key)) is not None]
+
+    return _at_rest(machine, prefix, read)
+
+
+def count_keys(machine: StateMachine, prefix: str) -> int:
+    """Return the number of str keys that begin with `prefix`."""
+    return _at_rest(machine, prefix, lambda index, _: index.count(prefix))[1]
+
+
+def count_entries(machine: StateMachine, prefix: str) -> int:
+    """Return the number of entries in the stream with this prefix."""
+    return _at_rest(machine, prefix, lambda index, _: index.count_entries(prefix))[1]
+
+
+def items_under(machine: StateMachine, prefix: str) -> Mapping[Hashable, Item]:
+    """Return the items whose keys begin with `prefix`, in insertion order and without the prefix."""
+
+    def read(index: KeyIndex, find: Find) -> Mapping[Hashable, Item] | None:
+        is_temporary = index is not machine.key_index
+        ends = None if is_temporary else index.ends(prefix, machine.items)
+        if ends is not None and (view := machine.frozen_view(if_small=True)) is not None:
+            return FrozenPart(view, prefix, ends)
+        keys = index.texts(prefix, None, None)
+        return None if keys is None else _look_up(prefix, keys, find)
+
+    return _at_rest(machine, prefix, read)[1]
+
+
+def _look_up(prefix: str, keys: Iterable[str], find: Find) -> dict[Hashable, Item]:
+    """Return those of the keys that exist, in insertion order and without the prefix."""
+    return in_insertion_order((key[len(prefix) :], item) for key in keys if (item := find(key)) is not None)
+
+
+def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
+    """Return the pairs as a dict, in insertion order."""
+    return dict(sorted(pairs, key=lambda pair: pair[1].position))
+
+
+class FrozenPart(Mapping[Hashable, Item]):
+    """A large sub-dict as it was at one moment. Its first and its last key are at hand, so that a program can take the
+    items one by one. The others are listed when they are needed. That ends the view, which collects changes."""
+
+    def __init__(self, view: FrozenView, prefix: str, ends: Ends) -> None:
+        self._view: FrozenView | None = view
+        self._prefix = prefix
+        self._ends = ends
+        self._listed: dict[Hashable, Item] = {}  # filled before `_view` becomes None
+
+    def _list(self) -> dict[Hashable, Item]:
+        if (view := self._view) is not None:
+            # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
+            remaining = self._ends.order.keys.copy()
+            changed = KeyRange(self._prefix).among(view.changed_keys())
+            self._listed = _look_up(self._prefix, chain(remaining, changed), view.get)
+            self._view = None
+        return self._listed
+
+    def changed_keys(self) -> list[str]:
+        """Return the keys that may have changed since that moment."""
+        if (view := self._view) is None:
+            return KeyRange("").among(self._listed)
+        changed = KeyRange(self._prefix).among(view.changed_keys())
+        return [key[len(self._prefix) :] for key in changed]
+
+    def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
+        """Yield all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
+        key = (self._ends.last if backwards else self._ends.first).removeprefix(self._prefix)
+        item = self.get(key)  # None if the key has expired
+        if item is not None:
+            yield key, item
+        pairs = self._list().items()
+        yield from islice(reversed(pairs) if backwards else pairs, int(item is not None), None)
+
+    @override
+    def __getitem__(self, key: Hashable) -> Item:
+        if not isinstance(key, str):
+            raise KeyError(key)
+        view = self._view
+        return self._listed[key] if view is None else view[self._prefix + key]
+
+    @override
+    def __len__(self) -> int:
+        return len(self._list())
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return (key for key, _ in self.pairs())
+
+    def __reversed__(self) -> Iterator[Hashable]:
+        return (key for key, _ in self.pairs(backwards=True))
+
+    @override
+    def items(self) -> FrozenPairs:
+        return FrozenPairs(self)
+
+
+def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
+    """Return the str keys that begin with `prefix` and contain a rare `text`, in no particular order."""
+    return [
+        key for key in _at_rest(machine, prefix, lambda index, _: index.containing(text))[1] if key.startswith(prefix)
+    ]
+
+
+def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
+    """Call `read` with the key index and a function that looks up an item. `read` returns None if it can't use the
+    index now. If the dict changes during all `TRIES` attempts or no index is available, fall back to a temporary index
+    of the keys that begin with `prefix`.
+
+    Returns two values: the last revision that the result is sure to include, and the result.
+    """
+    for _ in range(TRIES):
+        index = _index(machine)
+        _await_entry(machine)
+        settled = machine.settled
+        readable = machine.readable
+        readable.get("")  # raises if the node has stopped
+        found = read(index, machine.find) if index is not None else None
+        at_rest = machine.revision == settled == machine.settled and machine.readable is readable
+        if at_rest and machine.key_index is index and found is not None:
+            return settled, found
+    settled = machine.settled
+    held = machine.copy()
+    if prefix:
+        held = {key: item for key, item in held.items() if type(key) is str and key.startswith(prefix)}
+    index = KeyIndex()
+    index.fill(held)
+    found = read(index, held.get)
+    assert found is not None
+    return settled, found
+
+
+def _await_entry(machine: StateMachine) -> None:
+    """If a log entry is being applied, wait briefly for it to finish."""
+    for _ in range(PAUSES):
+        if machine.settled == machine.revision or in_node_thread():
+            return
+        pause()
+
+
+def _index(machine: StateMachine) -> KeyIndex | None:
+    """Return the index of keys, and build it first if there is none.
+
+    If the index is already being built, wait for it, and return None on timeout. In two cases, return None without
+    waiting: in a node's thread, and in code that has interrupted the build, such as a signal handler.
+    """
+    index = machine.key_index
+    if index is None or not index.filled:
+        me = get_ident()
+        if not _filling.acquire(timeout=0.0 if in_node_thread() or me in _fillers else 10.0):
+            return None
+        _fillers.add(me)
+        try:
+            index = machine.key_index
+            if index is None or not index.filled:
+                index = KeyIndex()
+                machine.key_index = index
+                index.fill(machine.copy())
+        finally:
+            _fillers.discard(me)
+            _filling.release()
+    return index

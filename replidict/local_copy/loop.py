@@ -1,0 +1,222 @@
+"""The thread that runs a node, and how other threads wake it.
+
+Rules:
+
+1. Only this thread runs the node's steps, and everything that they call. Other threads queue writes and reads, and
+   call `wake`.
+2. An error that stops the node is logged once, reported to every waiting call, and raised by every later call.
+3. `FilesLostError` does not stop the node, but makes it read-only.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from math import inf
+
+from typing_extensions import override
+
+from replidict.errors import AccessDenied, ClosedError, RemovedError, ReplidictError, StorageError
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.runtime.gil import throttled_interval
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import on_long_work
+from replidict.runtime.operating_system import PipeEnd, pipe
+from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
+from replidict.runtime.threads import OWN_THREADS, OwnThread, clock, node_thread
+from replidict.runtime.watchdog import Sample, sampler
+from replidict.storage.lost_files import FilesLostError
+
+logger = Logger(__name__)
+
+LONGEST_PAUSE = 1.0
+"""The longest time that the node's thread sleeps, in seconds."""
+
+CHECK_EVERY = 1.0
+"""How often the node checks that it still owns its directory, in seconds. Slow checks are throttled."""
+
+
+class Waker:
+    """A pipe through which any thread can wake the node's thread."""
+
+    def __init__(self) -> None:
+        self.sleeping = False
+        self.woken = False
+        self._ends: tuple[PipeEnd, PipeEnd] | None = None
+
+    def listen(self, poller: Poller) -> None:
+        """Open the pipe, and register it with the poller."""
+        self._ends = pipe()
+        poller.subscribe(self._ends[0].number, self._on_readable, POLL_EVENT_TYPE.READ)
+
+    def _on_readable(self, descriptor: int, events: int) -> None:
+        self.woken = True
+
+    def drain(self) -> None:
+        """Empty the pipe. This comes after the step for which the thread was woken, so that it delays no write."""
+        self.woken = False
+        if self._ends is not None:
+            self._ends[0].read()
+
+    def wake(self) -> None:
+        """Wake the node's thread if it is waiting."""
+        if self.sleeping:
+            self.sleeping = False
+            ends = self._ends
+            try:
+                if ends is not None:
+                    ends[1].write()
+            except BlockingIOError:
+                pass  # the pipe is full, so the thread wakes up anyway
+
+    def close(self) -> None:
+        """Release the pipe. It is closed as soon as no thread is writing to it. Idempotent."""
+        self._ends = None
+
+    def abandon(self) -> None:
+        """Close the pipe in a forked child, where no other thread can write to it."""
+        ends = self._ends
+        self._ends = None
+        for end in ends or ():
+            end.close()
+
+
+class CopyThread(OwnThread):
+    """The thread that runs a node until `stop` is called or the node fails. Call `stop` before `join`."""
+
+    def __init__(
+        self,
+        copy: DictCopy,
+        waker: Waker,
+        ending: Callable[[ReplidictError], None],
+        ended: Callable[[], None],
+        check: Callable[[], None],
+    ) -> None:
+        """`check` is called periodically and may raise `StorageError`. When the node stops, `ending` is called first,
+        with the reason. Then the waiting calls fail, and finally `ended` is called."""
+        super().__init__(self._run_node, f"{OWN_THREADS}{copy.consensus.address}")
+        self._copy = copy
+        self._waker = waker
+        self._ending = ending
+        self._ended = ended
+        self._check = check
+        self._stopping = False
+        self._abandoned = False
+        self.turns = 0
+        """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
+        self.sample: Callable[[], Sample | None] = lambda: None
+        """Lets the watchdog look at the thread."""
+
+    @override
+    def start(self) -> None:
+        """Start the thread. If this fails or is interrupted, and the thread has not `begun`, call `end_unstarted`."""
+        self._waker.listen(self._copy.consensus.poller)
+        super().start()
+
+    def end_unstarted(self) -> None:
+        """Stop a node whose thread was never started."""
+        self._stopping = True
+        self._run_node()
+
+    def stop(self) -> None:
+        """Stop the node. Idempotent."""
+        self._stopping = True
+        self._waker.sleeping = True  # makes the next `wake` write to the pipe
+        self._waker.wake()
+
+    def abandon(self) -> None:
+        """Disable the node in a forked child. This matters only with gevent, where the node's thread continues in the
+        child."""
+        self._abandoned = True
+
+    def _run_node(self) -> None:
+        self.sample = sampler()
+        on_long_work.set(self._copy.keep_alive)
+        with node_thread():
+            try:
+                failure = self._step_until_it_ends()
+            except BaseException as error:  # noqa: BLE001 -- including SystemExit, or the thread would end unnoticed
+                failure = _internal(error)
+            while self._abandoned:  # never end this thread in a forked child, where `threading` doesn't know about it
+                time.sleep(3600)
+            self._waker.sleeping = False
+            self._copy.gil.close()
+            try:
+                with ExitStack() as ends:
+                    ends.callback(self._copy.stop, failure)
+                    self._ending(failure)
+            except BaseException:
+                logger.exception("%s: could not let go of everything", self._copy.consensus.address)
+            finally:
+                self._ended()
+
+    def _step_until_it_ends(self) -> ReplidictError:
+        consensus = self._copy.consensus
+        try:
+            while not (self._stopping or self._abandoned):
+                try:
+                    self._step_until_stopped()
+                except FilesLostError as error:
+                    self._copy.become_read_only(str(error))
+        except (StorageError, RemovedError, AccessDenied) as error:
+            failure = self._reason(error)
+            logger.error("%s: this node has stopped: %s", consensus.address, failure)
+            return failure
+        except BaseException as error:
+            if not self._abandoned:
+                logger.exception("%s: this node has stopped because of an internal error", consensus.address)
+            return _internal(error)
+        return ClosedError("this ReplicatedDict is closed: open another one")
+
+    def _step_until_stopped(self) -> None:
+        copy = self._copy
+        waker = self._waker
+        gil = self._copy.gil
+        poll = copy.consensus.poller.poll
+        check_at = -inf
+        while not self._stopping:
+            self.turns += 1
+            # Set this before checking for work, so that work that is queued after the check wakes this thread.
+            waker.sleeping = True
+            due = copy.idle_until()
+            poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
+            if self._abandoned:
+                break
+            waker.sleeping = False
+            if waker.woken or copy.is_due(due):
+                if gil.is_busy:  # this step already has to wait for the GIL
+                    self._note_calls()
+                copy.step()
+            if waker.woken:
+                waker.drain()
+            now = clock()
+            if gil.is_busy or now >= gil.due:
+                self._note_calls()  # first, so that calls from before the program got busy don't count
+                gil.tick(now)
+            if now >= check_at:
+                began = clock()
+                self._check()
+                check_at = began + throttled_interval(CHECK_EVERY, clock() - began)
+
+    def _note_calls(self) -> None:
+        if self._copy.has_new_calls():
+            self._copy.gil.on_call(clock())
+
+    def _reason(self, error: ReplidictError) -> ReplidictError:
+        """Return the root cause of the node's failure. An apparent disk error may have been caused by another process
+        that uses the same files."""
+        try:
+            for _ in range(2):  # if another process has taken over the lock file, only the second call raises an error
+                with suppress(FilesLostError):  # its text is that of a node that keeps running
+                    self._check()
+        except StorageError as other:
+            other.__cause__ = error
+            return other
+        return error
+
+
+def _internal(error: BaseException) -> StorageError:
+    return StorageError(
+        f"this node has stopped because of an internal error: {type(error).__name__}: {error}".removesuffix(": ")
+    )

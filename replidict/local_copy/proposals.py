@@ -1,0 +1,951 @@
+"""Sends writes to the leader as commands for the log, and makes sure that none is applied twice (Raft 8, thesis 6.3).
+
+Rules:
+
+1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs a
+   commit on every node, so another batch is sent only when at least as many writes are queued as are in flight,
+   or when the last batch was full.
+2. A batch has a sequence number in this process's session. Until the batch is applied on this node, it is resent as is
+   whenever the leader or the connection to the leader changes. The state machine applies it only once, and keeps the
+   results.
+3. A write is answered when its batch is applied on this node, so that a read on this node sees it.
+4. A write that was never sent is certainly not applied, and raises `NotCommitted`. Any other write without an answer
+   raises `OutcomeUnknown`.
+5. If all callers have given up by the time their batch is sent or resent, an empty batch with the same sequence number
+   is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be. This
+   quickly settles whether the writes take effect.
+6. While the disks are full or the node is out of memory, a write that stores a value is refused (see `raft.state` and
+   `node.memory_guard`). Other writes, such as deletes, are still accepted.
+7. A write that needs a higher feature level than the cluster has is not added to a batch. It either waits for the level
+   to rise or is refused.
+8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
+   result, an empty batch acknowledges it.
+9. A process closes its session when it ends, so that no node keeps its last results. If its request for a session
+   was resent and has opened a second one, it closes that one at once.
+10. Under overload, batches are kept small enough to be confirmed quickly, and a queued write that has too little time
+    left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch.
+    A write that ends a job is never refused, because the job would run again and add to the load. Like the release of
+    a lock, it keeps its place, so that it doesn't overtake what the job has written.
+11. A twin of this process may be using a session from an earlier era (see `client.eras`), and would take the results of
+    new batches for its own. So the batches in flight are settled, and then the session is closed and replaced.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from heapq import heappop, heappush
+from itertools import count, takewhile
+from math import inf
+from operator import attrgetter
+from typing import NamedTuple, get_args
+
+import msgspec
+
+from replidict.errors import (
+    DictFull,
+    DiskFull,
+    EncodingError,
+    NotCommitted,
+    OutcomeUnknown,
+    QuotaFull,
+    ReplidictError,
+    TooLarge,
+    ValueTooLarge,
+    outcome_unknown,
+    raise_copy,
+    received_class,
+)
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.work import BATCH_WORK, TOO_MUCH_WORK, work_of
+from replidict.fsm.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
+from replidict.fsm.values.codec import LARGE, encode_large
+from replidict.local_copy.congestion import Congestion
+from replidict.local_copy.interfaces import Consensus, Level
+from replidict.local_copy.statistics import Statistics
+from replidict.options import Options
+from replidict.runtime.threads import Latch
+
+WINDOW = 4
+"""The maximum number of batches in flight."""
+
+LOOK_AHEAD = 100
+"""How many writes without a timeout are skipped in the search for queued writes that are too late."""
+
+RETRY_AFTER = 10
+"""A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
+
+SLOWEST_LINE = 10_000
+"""A large batch also gets the time that it takes to send at this many bytes per second. It may still be on its way, and
+a second copy would only clog the line."""
+
+ROOM_WAIT_HEARTBEATS = 4
+"""How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
+for that long."""
+
+LARGE_RESULT = 64 * 1024
+"""Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
+
+CLOSE_SESSION_BYTES = 16
+"""The approximate size of the operation that closes a session."""
+
+NONCE_BYTES = 16
+"""The size of the random number by which a process recognizes the session that it has requested."""
+
+SESSION_REQUEST = 0
+"""The sequence number under which the request for a session is in flight. Real batches are numbered from 1."""
+
+FIRST_LEVEL = 1
+"""The feature level that every cluster has."""
+
+MAKE_ROOM = "Delete keys or finish jobs, or give the members more memory or a higher max_dict_bytes"
+"""The advice in `DictFull`. It is not part of the operation's result, because every node stores that."""
+
+OVERLOADED = (
+    "the cluster is overloaded: writes are made faster than it, or the network to it, can take them. Make fewer writes "
+    "at once, or try again later"
+)
+"""The reason in the errors of a process that is behind."""
+
+JOB_ENDINGS = (cmd.FinishJob, cmd.GiveBackJob)
+"""The operations that only end an attempt at a job (rule 10)."""
+
+_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == FIRST_LEVEL)}
+"""Frequent operations whose callers check all arguments themselves."""
+
+_VALUE_TYPES = {bytes, list}
+"""The types of results that contain values."""
+
+
+class Write:
+    """A write that is queued, in flight or answered. The node's thread sets `result` or `error`, and then calls `done`.
+
+    `before` is an optional operation that is applied right before this one, in the same batch. The caller then gets the
+    result of `before` instead of this write's own. `timeout` is how long the caller waits, in seconds (rule 10).
+    """
+
+    __slots__ = (
+        "abandoned", "answered", "before", "done", "error", "level", "operation", "result", "sent", "since", "size",
+        "taken_at", "timeout",
+    )  # fmt: skip
+
+    taken_at: float
+    """When the write left the queue, from which time a lease counts. Operations of level 1 don't have it."""
+
+    def __init__(
+        self,
+        operation: cmd.Operation,
+        size: int,
+        done: Callable[[], object],
+        before: cmd.Operation | None = None,
+        timeout: float = inf,
+    ) -> None:
+        self.operation = operation
+        self.size = size
+        self.done = done
+        self.timeout = timeout
+        self.level = operation.level
+        if type(operation) not in _CHECKED:  # its arguments may be invalid, or need a higher feature level
+            cmd.check(operation)
+            self.level = operation.needed_level()
+        self.result: cmd.Result = None
+        self.error: ReplidictError | None = None
+        self.sent = False
+        self.answered = False
+        self.since = 0.0
+        """When the write was submitted."""
+        self.abandoned = False
+        """Whether its caller has stopped waiting for it."""
+        self.before: Write | None = None
+        if before is not None:
+            self.before = Write(before, 0, lambda: None)
+            self.before.abandoned = True  # nobody waits for it, and it is never queued
+
+
+def result_of(answered: Write) -> cmd.Result:
+    """Return the result of a write that is done, or raise its error."""
+    if answered.error is not None:
+        raise_copy(answered.error)
+    if isinstance(answered.result, str):  # only a refusal is a `str`
+        raise refusal_in(answered.result)
+    if answered.before is not None:
+        return answered.before.result
+    return answered.result
+
+
+def refusal_in(result: str) -> ReplidictError:
+    """Return the error for an operation that the state machine has refused. `result` has the form "ErrorName:
+    reason"."""
+    name, _, why = result.partition(": ")
+    kind = received_class(name, why)
+    if kind is QuotaFull:
+        return kind(
+            f"this write was not applied: {why}. Delete keys there, or raise the quota with `replidict quota set`"
+        )
+    if kind is DictFull:
+        return kind(f"the dict is full, so this write was not applied: {why}. {MAKE_ROOM}")
+    if issubclass(kind, NotCommitted | TooLarge):
+        return kind(f"{why}: this write changed nothing")
+    return ReplidictError(f"this write could not be performed, and changed nothing: {result}")
+
+
+def _ends_job(operation: cmd.Operation) -> bool:
+    """Whether an operation ends an attempt at a job, alone or in a transaction."""
+    if isinstance(operation, cmd.Fenced):
+        operation = operation.operation
+    if isinstance(operation, cmd.Transact):
+        return any(isinstance(each, JOB_ENDINGS) for each in operation.writes)
+    return isinstance(operation, JOB_ENDINGS)
+
+
+def _stores_more(write: Write, largest: int) -> bool:
+    """Whether a write stores a value, and is larger than `largest` bytes."""
+    return write.size > largest and bool(write.operation.stored_values())
+
+
+def _work_in(write: Write) -> int:
+    """Return how much work a write is for the node, including the operation that is applied before it."""
+    work = work_of(write.operation)
+    if write.before is not None:
+        work += work_of(write.before.operation)
+    return work
+
+
+def _size_of(result: bytes | list[bytes]) -> int:
+    """Return the size of a result that consists of one or several values."""
+    if isinstance(result, bytes):
+        return len(result)
+    return sum(map(len, result))
+
+
+def _too_large(size: int) -> str:
+    return (
+        f"this write was not applied: it was sent in a command of {size} bytes, which is more than the node accepts. "
+        "Write less at once, or give all nodes, and all programs that share one, the same Options(max_value_bytes=..., "
+        "max_command_bytes=...)"
+    )
+
+
+class _Batch(msgspec.Struct, eq=False):
+    """Writes that are sent together, as one command."""
+
+    sequence: int
+    writes: list[Write]
+    command: bytes
+    sent_by: object = None  # the route over which it was last sent
+    sent_at: float = 0.0
+    snapshots: int = 0  # how many snapshots this node had installed before the batch was first sent
+
+    @property
+    def size(self) -> int:
+        return sum(map(attrgetter("size"), self.writes))
+
+    @property
+    def since(self) -> float:
+        """When its first write was made or, if it has none, when it was sent."""
+        return self.writes[0].since if self.writes else self.sent_at
+
+
+class _Detached(msgspec.Struct, order=True):
+    """A write that the node gives up at a deadline. These are ordered by that deadline."""
+
+    deadline: float
+    number: int  # breaks ties, because writes can't be compared
+    write: Write
+
+
+class InFlight(NamedTuple):
+    """When the oldest write in flight was made, and the bytes of the largest batch."""
+
+    since: float
+    largest: int
+
+
+class Proposals:
+    """The writes of one process. Any thread may use `doubt`, `settled` and the section "any thread". The rest is for
+    the node's thread."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        options: Options,
+        wake: Callable[[], None],
+        level: Level,
+        statistics: Statistics,
+        slow_link: Callable[[], str | None],
+    ) -> None:
+        self._consensus = consensus
+        self._options = options
+        self._wake = wake
+        self._level = level
+        self._statistics = statistics
+        self._slow_link = slow_link
+        self._queue: deque[Write] = deque()
+        self._detached: list[_Detached] = []  # a heap
+        self._detached_numbers = count()
+        self._in_flight: dict[int, _Batch] = {}  # by sequence number, in ascending order
+        self._congestion = Congestion(options.max_command_bytes)
+        self._was_full = False  # whether the last batch has left writes behind that didn't fit
+        self._sequence = 0  # of the last batch that was made
+        self._session: int | None = None
+        self._nonce: bytes | None = None  # identifies the request for the session
+        self._requested_at = -inf  # when the session was requested
+        self._session_era: object = None  # the era of that moment
+        self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
+        self._had_values = False  # whether any result has contained a value
+        self._snapshots = 0  # how many this node has installed
+        self._failure: ReplidictError | None = None
+        self.era: Callable[[], object] | None = None
+        """Returns the present era, if this process may have twins (rule 11)."""
+        self.has_token = False
+        """Whether this process has an access token, so that its node limits the work in a batch."""
+        self.out_of_memory: str | None = None
+        """The message of `DictFull` while the node has no memory for more values (rule 6)."""
+        self.largest_write = 0
+        """The size of the largest write that is accepted despite `out_of_memory`."""
+        self.waiting = False
+        """Set when `step` may be able to send writes."""
+        self.called = False
+        """Set by each write that `is_call`, and reset by `DictCopy.has_new_calls`."""
+        self.unsent = False
+        """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
+        self.doubt = object()
+        self.settled = self.doubt
+        """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
+        the outcome of all such writes is final, a read sets `settled` to that object."""
+        self.intercept: Callable[[Write], bool] | None = None
+        """For fault injection in tests: a function that is called with each write. If it returns True, it has answered
+        the write itself, and the write is not queued."""
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def submit(self, write: Write, *, first: bool = False, is_call: bool = True, later: bool = False) -> None:
+        """Queue a write. If the node has stopped, raises the error that stopped it.
+
+        - With `first`, the write goes to the front of the queue, ahead of those that are already waiting.
+        - `is_call` is False for writes that are only part of waiting for a lock or keeping a lease.
+        - With `later`, the node is not woken, so that the write shares a batch with the next one. If none follows, call
+          `flush`.
+        """
+        write.since = self._consensus.clock()
+        if write.before is not None:
+            write.before.since = write.since
+        if self.intercept is not None and self.intercept(write):
+            return
+        if first:
+            self._queue.appendleft(write)
+        else:
+            self._queue.append(write)
+        # The node may be stopping in another thread. `stop` sets `_failure` before it refuses the queued writes, so
+        # checking after queueing misses no write. If the write was sent meanwhile, `stop` answers it.
+        if self._failure is not None and self._abandon(write):
+            raise_copy(self._failure)
+        if is_call and not self.called:  # test before setting, for the same reason as in `flush`
+            self.called = True
+        if not later:
+            self.flush()
+
+    def flush(self) -> None:
+        """Have the node send the queued writes."""
+        # Set this only if necessary: without the GIL, threads that set the same attribute wait for each other.
+        if not self.waiting:
+            self.waiting = True
+        self._wake()
+
+    def give_up(self, write: Write) -> bool:
+        """Give up on a write because its caller no longer waits for it. Returns True if the write was never sent, which
+        means that it will never be applied."""
+        if self._abandon(write):
+            return True
+        self.doubt = object()
+        return False
+
+    def recall(self, write: Write | None) -> bool:
+        """Try to take a write back. Returns True if it was never sent, and so will never be applied. Returns False if
+        it was sent or is None: the caller must then undo its effect with another write."""
+        if write is None or write.sent:
+            return False
+        return self._abandon(write)
+
+    def _abandon(self, write: Write) -> bool:
+        """Mark a write as abandoned, and remove it from the queue. Returns True if it was never sent."""
+        # Set `abandoned` before reading `sent`. `_take_queued` sets `sent` before it reads `abandoned`, so at least one
+        # of the two threads sees what the other has set.
+        write.abandoned = True
+        if not write.sent:
+            with suppress(ValueError):  # raised if it has just been sent or refused
+                self._queue.remove(write)
+        return not write.sent
+
+    def detach(self, write: Write, seconds: float) -> None:
+        """Keep a write pending for at most `seconds`, although its caller no longer waits for it."""
+        self.doubt = object()
+        self.expire(write, seconds)
+
+    def expire(self, write: Write, seconds: float) -> None:
+        """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
+        deadline = self._consensus.clock() + seconds
+        heappush(self._detached, _Detached(deadline, next(self._detached_numbers), write))
+
+    def close_session(self, seconds: float, *, always: bool) -> None:
+        """Close this process's session, so that the nodes can delete its last results, and wait up to `seconds` for
+        that. Without `always`, do that only if a result has contained a value."""
+        if not (always or self._had_values):
+            return
+        deadline = self._consensus.clock() + seconds
+        with suppress(ReplidictError):  # raised if the node has stopped
+            first = self._session
+            if first is None or not self._close_and_wait(first, deadline):
+                return
+            # If the first session's era had ended, the write that closed it has opened another one (rule 11).
+            second = self._session
+            if second is not None and second != first:
+                self._close_and_wait(second, deadline)
+
+    def _close_and_wait(self, session: int, deadline: float) -> bool:
+        """Submit a write that closes a session. Returns whether it was answered before the deadline."""
+        done = Latch()
+        self.submit(Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done.set), is_call=False)
+        return done.wait(deadline - self._consensus.clock())
+
+    @property
+    def busy(self) -> bool:
+        """Whether any write is queued or in flight, including those whose caller has given up."""
+        return bool(self._queue or self._in_flight)
+
+    @property
+    def queued(self) -> int:
+        """How many writes wait to be sent."""
+        return len(self._queue)
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether writes have been sent, and are not confirmed yet."""
+        return self._session is not None and bool(self._in_flight)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the cluster is confirming this process's writes, but not as fast as they are made."""
+        return self._consensus.clock() < self._congestion.behind_until and self._consensus.state.leader is not None
+
+    def why_behind(self) -> str:
+        """Explain why writes are not confirmed as fast as they are made."""
+        return self._slow_link() or OVERLOADED
+
+    @property
+    def keeps_large_result(self) -> bool:
+        """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
+        with_values = [result for result in self._unacknowledged if isinstance(result, bytes | list)]
+        return sum(map(_size_of, with_values)) > LARGE_RESULT
+
+    # -- node's thread -------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Resend the batches that may have been lost, and send the queued writes in new ones. The first write also
+        requests a session.
+
+        If this returns early, for instance because there is no leader, `unsent` stays set, so that the node's next step
+        tries again.
+        """
+        self.waiting = False  # reset it first: writes queued from now on set it again
+        if self._detached:
+            self._expire_detached()
+        self.unsent = bool(self._queue or self._in_flight)
+        if not self.unsent:
+            if not self.keeps_large_result:
+                self._unacknowledged = []
+                return
+            self._begin_batch([])  # an empty batch acknowledges that result, so that the nodes can delete it
+
+        route = self._consensus.forwarding.route()
+        if route is None:
+            return
+        if self._session is None and not self._in_flight:  # without a session, only its request can be in flight
+            self._request_session()
+        now = self._consensus.clock()
+        if self._in_flight and not self._resend(route, now):
+            return  # new batches must not overtake one that could not be sent
+        while self._session is not None and self._queue:
+            if self._in_flight and not self._may_add_batch():
+                break
+            batch = self._next_batch()
+            if batch is None or not self._send(batch, route, now):
+                return
+        self.unsent = bool(self._queue)
+
+    def _resend(self, route: object, now: float) -> bool:
+        """Send the batches that have not been sent over this route, or whose answer is overdue (rule 2). Returns False
+        if one of them could not be sent."""
+        overdue_before = now - RETRY_AFTER * self._options.election_timeout
+        for batch in self._in_flight.values():
+            arrived_by = batch.sent_at + len(batch.command) / SLOWEST_LINE
+            if batch.sent_by == route and arrived_by >= overdue_before:
+                continue  # its answer may still come
+            if batch.sent_by is not None and batch.sent_by != route:  # the leader or the connection has changed
+                self._congestion.on_new_route()
+            if not self._send(batch, route, now):
+                return False
+        return True
+
+    def _request_session(self) -> None:
+        """Put the request for a session in flight. `_resend` sends it, like any batch that has not been sent yet."""
+        # This process may be cloned between any two lines, with its virtual machine. The nonce is drawn last, so that a
+        # clone with the same nonce also has the same era and time.
+        self._session_era = None if self.era is None else self.era()
+        self._requested_at = self._consensus.clock()
+        self._nonce = self._consensus.rng.randbytes(NONCE_BYTES)
+        command = cmd.encode(cmd.OpenSession(self._nonce))
+        self._in_flight[SESSION_REQUEST] = _Batch(SESSION_REQUEST, [], command)
+
+    def _has_era_ended(self) -> bool:
+        """Whether this process may have been cloned since it requested its session, for instance with its virtual
+        machine. Such a twin may be using the same session (see `client.eras`)."""
+        return self.era is not None and self.era() is not self._session_era
+
+    def _leave_session(self, writes: list[Write]) -> list[Write]:
+        """Stop using a session that a twin of this process may share. Returns those of `writes` that may still be sent
+        in it, and puts the others back in the queue. Once nothing is left to send or in flight, close the session, so
+        that the next step requests a new one.
+
+        Only the session's first batch may still be sent, with the writes that were made before the session was
+        requested: any twin has the same ones. Without this exception, a process that is paused all the time would never
+        write.
+        """
+        older: list[Write] = []
+        if self._sequence == 0:  # no batch has used the session
+            older = list(takewhile(lambda write: write.since <= self._requested_at, writes))
+        self._put_back(writes[len(older) :])
+        if not older and not self._in_flight:
+            assert self._session is not None
+            self._close_later(self._session, first=False)
+            self.on_session_ended()
+            self.waiting = True
+        return older
+
+    def _close_later(self, session: int, *, first: bool) -> None:
+        """Close a session that this process won't use, without waiting for that."""
+        if self._level.current < cmd.CloseSession.level:
+            return  # the write would wait for the feature level to rise, and hold up those behind it
+        write = Write(cmd.CloseSession(session), CLOSE_SESSION_BYTES, done=lambda: None)
+        with suppress(ReplidictError):  # raised if the node has stopped
+            self.submit(write, first=first, is_call=False)
+
+    def in_flight(self) -> InFlight | None:
+        """Describe the batches that are not confirmed yet, if there are any."""
+        if not self._in_flight:
+            return None
+        batches = self._in_flight.values()
+        since = min(batch.since for batch in batches)
+        largest = max(len(batch.command) for batch in batches)
+        return InFlight(since, largest)
+
+    def _may_add_batch(self) -> bool:
+        """Whether another batch should join those in flight.
+
+        Each batch costs a commit on every node. So unless the last one was full, the next waits until as many writes
+        are queued as are in flight. There are also limits on the batches and the bytes in flight.
+        """
+        batches = self._in_flight.values()
+        if len(batches) >= WINDOW:
+            return False
+        if not self._was_full:
+            writes_in_flight = sum([len(batch.writes) for batch in batches])
+            if len(self._queue) < writes_in_flight:
+                return False
+        if self._has_era_ended():
+            return False  # the session is replaced once the batches in flight are answered
+        bytes_in_flight = sum([batch.size for batch in batches])
+        return bytes_in_flight < WINDOW * self._congestion.batch_bytes
+
+    # -- writes that are too late -------------------------------------------------------------------------------------
+
+    def _note_backlog(self, confirmed: _Batch) -> None:
+        """Tell `Congestion` how long a batch took while other writes were queued. If that shows that this process is
+        behind, refuse the oldest queued writes that can't be confirmed in time."""
+        queue = self._queue
+        now = self._consensus.clock()
+        with suppress(IndexError):  # raised once the queue is empty, which other threads can cause at any time
+            since = queue[0].since
+            if len(queue) > 1:  # the renewal of a lease goes to the front, so the oldest write may be the second
+                since = min(since, queue[1].since)
+            timeout = min(queue[0].timeout, queue[-1].timeout)
+            self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since, timeout)
+            if now < self._congestion.behind_until:
+                self._shed_oldest(now)
+
+    def _shed_oldest(self, now: float) -> None:
+        """Refuse queued writes from the front, up to the first one that has enough time left. Writes without a timeout,
+        such as the renewals of leases, are passed over, and keep their place. Raises `IndexError` if this reaches the
+        end of the queue."""
+        kept: list[Write] = []
+        try:
+            while len(kept) < LOOK_AHEAD:
+                write = self._queue.popleft()
+                if self._shed(write, now):
+                    continue
+                kept.append(write)
+                if write.timeout != inf:
+                    break
+        finally:
+            self._put_back(kept)
+
+    def _shed(self, write: Write, now: float) -> bool:
+        """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it was
+        refused."""
+        try:
+            newest = self._queue[-1]
+        except IndexError:  # no other write is queued
+            newest = write
+        is_too_late = self._congestion.drops(write.since, write.timeout, newest.since + newest.timeout, now)
+        if not is_too_late:
+            return False
+        if _ends_job(write.operation):  # never refuse it, because the job would run again and add to the load
+            write.timeout = inf
+            return False
+        why = f"this write was not sent, so it is not applied and never will be, because {self.why_behind()}"
+        self._refuse([write], NotCommitted(why))
+        return True
+
+    def _expire_detached(self) -> None:
+        """Give up on the writes that were passed to `detach` or `expire`, if their deadline has passed."""
+        now = self._consensus.clock()
+        while self._detached:
+            first = heappop(self._detached)  # pop instead of peeking: another thread may push an earlier deadline
+            if first.write.answered:
+                continue
+            if first.deadline > now:
+                heappush(self._detached, first)
+                return
+            # Unlike `give_up`, this leaves `doubt` alone: either `detach` has set it, or the write changes nothing.
+            self._abandon(first.write)
+
+    # -- making and sending a batch -----------------------------------------------------------------------------------
+
+    def _next_batch(self) -> _Batch | None:
+        """Make a batch of queued writes, and put it in flight. Returns None if none of them can be sent now.
+
+        While the disk or the memory is full, writes that store values wait or are refused. If that refuses all the
+        writes that were taken from the queue, this goes on with the next ones.
+        """
+        while True:
+            writes, size = self._take_queued()
+            # Check after taking the writes, because the process may be cloned at any point before that.
+            if self._has_era_ended() and writes:
+                writes = self._leave_session(writes)
+            if not writes:
+                return None
+            try:
+                has_room = self._consensus.forwarding.has_room(size) or self._has_room_for_values(writes, size)
+            except BaseException:
+                self._put_back(writes)  # the node will stop, which refuses all queued writes
+                raise
+            if has_room and not self.out_of_memory:
+                return self._begin_batch(writes)
+
+            # A full disk takes no values at all. If only the memory is full, small values are still accepted.
+            largest = self.largest_write if has_room else 0
+            needs_room = any(_stores_more(write, largest) for write in writes)
+            if needs_room and self._waits_for_room(writes[0]):
+                return self._batch_before_first_value(writes, largest)
+            writes = self._without_values(writes, largest)
+            if writes:
+                return self._begin_batch(writes)
+
+    def _has_room_for_values(self, writes: list[Write], size: int) -> bool:
+        """Whether the values that these writes store fit on the disk, although their whole `size` doesn't. That size
+        also counts values that are only returned."""
+        stored = sum(len(value) for write in writes for value in write.operation.stored_values())
+        return stored < size and self._consensus.forwarding.has_room(stored)
+
+    def _waits_for_room(self, write: Write) -> bool:
+        """Whether there may soon be room for this write, because keys were just deleted."""
+        forwarding = self._consensus.forwarding
+        if forwarding.frees_room:
+            return True
+        if forwarding.alone and not self.out_of_memory:
+            return False  # a single node has just measured its own disk, so waiting would change nothing
+        # After a delete, it takes a few heartbeats until the room is reported.
+        return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
+
+    def _batch_before_first_value(self, writes: list[Write], largest: int) -> _Batch | None:
+        """Find the first write that stores a value and exceeds `largest` bytes. Put it and all later ones back in the
+        queue, to wait for room. Return a batch of the earlier ones, such as the renewal of a lease, if there are any.
+        """
+        first_waiting = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
+        if writes[first_waiting].before is not None:
+            first_waiting -= 1  # the previous write is its `before`, which must be in the same batch
+        self._put_back(writes[first_waiting:])
+        if first_waiting == 0:
+            return None
+        return self._begin_batch(writes[:first_waiting])
+
+    def _begin_batch(self, writes: list[Write]) -> _Batch | None:
+        """Make these writes the next batch, and put it in flight without sending it. If memory runs out, refuse them
+        instead, and return None."""
+        self._unacknowledged = []  # this batch acknowledges them
+        self._sequence += 1
+        batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
+        # Add the batch before encoding it, so that the callers get an error if the node stops meanwhile.
+        self._in_flight[batch.sequence] = batch
+        try:
+            batch.command = self._encode(batch)
+        except MemoryError:
+            del self._in_flight[batch.sequence]
+            self._sequence -= 1
+            self._refuse(writes, NotCommitted("this process has no memory left for this write: it is not applied"))
+            return None
+        return batch
+
+    def _take_queued(self) -> tuple[list[Write], int]:
+        """Take the writes for one batch from the queue, mark them as sent, and return them with their size in bytes.
+
+        The batch ends when it is full, or before a write that must wait for the cluster's feature level to rise.
+        Abandoned writes are dropped. A write is refused if overload has left it too little time, if the cluster won't
+        reach its feature level soon, or if it is more work than an access token may ask for.
+        """
+        writes: list[Write] = []
+        size = 0
+        work = 0
+        self._was_full = False
+        may_shed = self._in_flight and self.is_overloaded
+        while self._queue:
+            try:
+                write = self._queue.popleft()
+            except IndexError:
+                break  # another thread has just removed the last write, in `give_up`
+            if may_shed and self._shed(write, self._consensus.clock()):
+                continue
+
+            is_too_new = False
+            if write.level > FIRST_LEVEL:
+                write.taken_at = self._consensus.clock()
+                is_too_new = write.level > self._level.current
+                # Judge it only at the head of a batch. Until then, the level has time to rise.
+                if is_too_new and not writes and self._refuse_for_level(write):
+                    continue
+            if self.has_token or type(write.operation) is cmd.AsToken:  # the node limits the work of a token
+                its_work = _work_in(write)
+                if its_work > BATCH_WORK:
+                    self._refuse([write], EncodingError(TOO_MUCH_WORK))
+                    continue
+                work += its_work
+
+            if is_too_new:  # it waits for the level to rise
+                self._queue.appendleft(write)
+                break
+            # The batch is full if this write would exceed its size or its work. The first write always fits.
+            if writes and (size + write.size > self._congestion.batch_bytes or work > BATCH_WORK):
+                self._queue.appendleft(write)
+                self._was_full = True
+                break
+
+            write.sent = True  # before reading `abandoned`: see `_abandon`
+            if not write.abandoned:
+                if write.before is not None:
+                    writes.append(write.before)
+                writes.append(write)
+                size += write.size
+        return writes, size
+
+    def _refuse_for_level(self, write: Write) -> bool:
+        """Refuse a write unless the cluster may soon reach its feature level. Returns whether it was refused."""
+        why = self._level.refusal(write.level)
+        if why is None:
+            return False
+        self._refuse([write], NotCommitted(why))
+        return True
+
+    def _put_back(self, writes: list[Write]) -> None:
+        """Return writes to the front of the queue, in order, except for those that nobody waits for."""
+        for write in reversed(writes):
+            if not write.abandoned:
+                write.sent = False
+                self._queue.appendleft(write)
+
+    def _without_values(self, writes: list[Write], largest: int) -> list[Write]:
+        """Refuse writes that store a value and exceed `largest` bytes, and return the others (rule 6)."""
+        others = []
+        for write in writes:
+            if not _stores_more(write, largest):
+                others.append(write)
+            elif self.out_of_memory:
+                self._refuse([write], DictFull(self.out_of_memory))
+            else:
+                self._refuse([write], DiskFull(self._disk_full()))
+        return others
+
+    def _disk_full(self) -> str:
+        """Return the message of `DiskFull`."""
+        if self._consensus.forwarding.alone:
+            problem = "the disk of this node is full"
+        else:
+            problem = "the disks of most members are full"
+        return (
+            f"{problem}: this write was not applied. The room that is left is for opening the node, reading and "
+            "deleting. Delete keys, or make room on the disk, then write again. Small keys share a page of the file "
+            "with those that were added just before and after them, so delete many of those together"
+        )
+
+    def _encode(self, batch: _Batch) -> bytes:
+        """Return the command for a batch. It acknowledges the results of all batches before the oldest in flight."""
+        assert self._session is not None
+        oldest = next(iter(self._in_flight), batch.sequence)
+        operations = []
+        size = 0
+        needs_time = False
+        for write in batch.writes:
+            operations.append(write.operation)
+            size += write.size
+            needs_time = needs_time or write.operation.needs_time()
+        kind = cmd.TimedBatch if needs_time else cmd.Batch  # for a timed one, the leader first updates the clock
+        encode = cmd.encode if size < LARGE else encode_large
+        return encode(kind(self._session, batch.sequence, oldest - 1, operations))
+
+    def _send(self, batch: _Batch, route: object, now: float) -> bool:
+        """Send a batch, and return whether it was sent.
+
+        If all its callers have given up, an empty batch with the same sequence number is sent instead. Once that is
+        applied, the original has either been applied before, or never will be.
+        """
+        # Looking at the first write alone is quicker, and usually enough.
+        if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
+            batch.writes = []
+            batch.command = self._encode(batch)
+        if not self._consensus.forwarding.send(batch.command):
+            return False
+        batch.sent_by = route
+        batch.sent_at = now
+        return True
+
+    # -- answers ------------------------------------------------------------------------------------------------------
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Handle the outcome of an entry that was applied on this node, if it answers one of this process's batches, or
+        its request for a session."""
+        if isinstance(outcome, BatchApplied):
+            if outcome.session == self._session:
+                self._on_batch(outcome)
+        elif isinstance(outcome, SessionOpened) and outcome.nonce == self._nonce:
+            self._on_session(outcome.session)
+        if self._queue:  # there may be room in the window now
+            self.waiting = True
+
+    def _on_session(self, session: int) -> None:
+        """Begin to use the session that this process has requested. How long that took is the first measure of the
+        round trip."""
+        if self._session is None:
+            request = self._in_flight.pop(SESSION_REQUEST)
+            self._congestion.round_trip = self._consensus.clock() - request.sent_at
+            self._session = session
+            self._sequence = 0
+        else:  # the request was resent, and has opened a second session (rule 9)
+            self._close_later(session, first=True)
+
+    def _on_batch(self, outcome: BatchApplied) -> None:
+        """Give each write of an applied batch its result, and wake its caller."""
+        batch = self._in_flight.get(outcome.sequence)
+        if batch is None:
+            return  # the batch was in the log twice, and was answered the first time
+        results = outcome.results
+        if isinstance(results, Refusal):
+            self._on_batch_refused(batch, results)
+            return
+        del self._in_flight[outcome.sequence]
+
+        if len(results) < len(batch.writes):  # the node has left out operations
+            was_oversized = self._refuse_left_out(batch, results)
+            if was_oversized:  # all its writes are refused
+                return
+
+        if batch.writes:
+            self._statistics.count(len(batch.writes), batch.writes[0].since)
+        self._unacknowledged += results
+        if not self._had_values:
+            self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))
+        # There are more results than writes if `_send` has emptied the batch, but the original was applied.
+        for write, result in zip(batch.writes, results, strict=False):
+            write.result = result
+            write.answered = True
+            write.done()
+        if self._queue:
+            self._note_backlog(batch)
+
+    def _on_batch_refused(self, batch: _Batch, refusal: Refusal) -> None:
+        """Handle a batch for which the state machine has no results: send it again, or fail its writes."""
+        if refusal is Refusal.GAP:  # an earlier batch was lost, so send this one again
+            batch.sent_by = None
+            self.waiting = True
+        elif refusal is Refusal.NO_SESSION:
+            self.on_session_ended()
+        else:
+            del self._in_flight[batch.sequence]
+            self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {refusal.value}"))
+
+    def _refuse_left_out(self, batch: _Batch, results: list[cmd.Result]) -> bool:
+        """Refuse the writes that the node has left out of a batch, and return whether the batch was oversized.
+
+        If other processes have filled the node's disk, it leaves out the writes that store values (see
+        `AttachedProcesses`). Those are removed from the batch, so that the others match `results`. If the batch is
+        oversized, the node leaves out all writes (see `Forwarding.send`).
+        """
+        # An oversized batch has no results at all. So if there are some, the disk was the cause.
+        was_disk_full = bool(results) or not self._consensus.forwarding.has_room(self._options.max_frame_bytes)
+        if was_disk_full:
+            batch.writes = self._without_values(batch.writes, largest=0)
+            others_have_results = len(results) >= len(batch.writes)
+            if others_have_results:
+                return False
+        self._refuse(batch.writes, ValueTooLarge(_too_large(len(batch.command))))
+        return True
+
+    def on_session_ended(self) -> None:
+        """Forget a session that has been closed, for instance as the least recently used. The next write requests a new
+        one.
+
+        A batch in flight was not applied and never will be, or this node would have seen its outcome. So its writes are
+        queued again. But if a snapshot was installed since the batch was made, this node has skipped entries, and the
+        writes fail with `OutcomeUnknown`.
+        """
+        batches = list(self._in_flight.values())
+        self._in_flight.clear()
+        self._session = None
+        self._nonce = None
+        self._unacknowledged = []
+        for batch in reversed(batches):
+            if batch.snapshots == self._snapshots:
+                self._put_back(batch.writes)
+            else:
+                self._refuse(batch.writes, OutcomeUnknown("the session of this write ended before its answer came"))
+
+    def on_snapshot_installed(self) -> None:
+        """Mark all in-flight batches for resending. Some may have been applied already, but the snapshot has replaced
+        the log entries from which this node would have learned their results."""
+        self._snapshots += 1
+        self.unsent = True
+        for batch in self._in_flight.values():
+            batch.sent_by = None
+
+    def _refuse(self, writes: list[Write], error: ReplidictError) -> None:
+        for write in writes:
+            write.error = error
+            write.answered = True
+            write.done()
+
+    def refuse(self, failure: ReplidictError) -> None:
+        """From now on, refuse each new write with this error."""
+        self._failure = failure
+
+    def stop(self, failure: ReplidictError) -> None:
+        """Fail all writes, because the node is stopping. Writes that were never sent get the error `failure`. Writes in
+        flight get an error saying that they may have been applied."""
+        self.refuse(failure)
+        unknown = outcome_unknown(failure, f"this write had been sent, and may or may not be applied: {failure}")
+        while self._queue:
+            try:
+                self._refuse([self._queue.popleft()], failure)
+            except IndexError:
+                break  # another thread has just removed the last write, in `give_up`
+        for batch in self._in_flight.values():
+            self._refuse(batch.writes, unknown)
+        self._in_flight.clear()

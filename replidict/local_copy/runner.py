@@ -1,0 +1,272 @@
+"""The life cycle of a copy of the dict: starting its threads, closing it, and what happens at a fork or an exit.
+
+Rules:
+
+1. The threads start when the copy is first used, unless its runner starts them earlier.
+2. After an error has stopped the copy, every call raises that error, and the `on_stop` callbacks run.
+3. A second thread ends the leases that were not renewed in time, because the copy's own thread may be held up.
+4. An `atexit` function closes what is still open when the interpreter exits. It is registered when this module is
+   imported, so `atexit` functions that the program registers later run first, and can still use the dict.
+"""
+
+from __future__ import annotations
+
+import atexit
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import ClassVar
+
+from replidict.errors import ClosedError, ReplidictError
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.futures import Futures
+from replidict.local_copy.loop import CopyThread, Waker
+from replidict.runtime import watchdog
+from replidict.runtime.fork_hooks import at_end_of_child, before_threads, in_forked_child
+from replidict.runtime.logging_thread import Logger, LogWriter
+from replidict.runtime.threads import OWN_THREADS, HelperThread, RegularWork, clock, in_own_thread, start_program_thread
+
+logger = Logger(__name__)
+
+REVOKE_TIMEOUT = 1.0
+"""How long `close` waits for this process's leases to be revoked, in seconds."""
+
+Callback = Callable[[ReplidictError], object]
+
+
+class StopCallbacks:
+    """Calls each callback once, in a new thread. This class uses no lock, so a signal handler may call `add`."""
+
+    def __init__(self) -> None:
+        self._callbacks: deque[Callback] = deque()
+        self._failure: ReplidictError | None = None
+
+    def add(self, callback: Callback) -> None:
+        """Add a callback. If an error has already stopped the node, the callback is called at once."""
+        self._callbacks.append(callback)
+        self._begin()
+
+    def tell(self, failure: ReplidictError) -> None:
+        """Call the callbacks with the error that stopped the node. Does nothing if the node was closed."""
+        if type(failure) is not ClosedError:
+            self._failure = failure
+            self._begin()
+
+    def _begin(self) -> None:
+        if self._failure is None or not self._callbacks:
+            return
+        try:
+            start_program_thread(partial(self._run, self._failure), "on_stop of a ReplicatedDict", daemon=False)
+        except RuntimeError:
+            self._run(self._failure)
+
+    def _run(self, failure: ReplidictError) -> None:
+        while True:
+            try:
+                callback = self._callbacks.popleft()
+            except IndexError:
+                return
+            try:
+                callback(failure)
+            except SystemExit:
+                logger.error("an on_stop callback called sys.exit(), which ends only its thread: use os._exit()")
+            except BaseException:
+                logger.exception("an on_stop callback raised an exception")
+
+
+class ThreadRunner:
+    """Runs a copy in a thread. Subclasses say what they open and release, and what a forked child does.
+
+    A subclass calls `__init__`, creates `copy` with `_wake` as its way to wake the thread, and then calls `_prepare`.
+    """
+
+    copy: DictCopy
+
+    exit_order: ClassVar[int]
+    """When the interpreter exits, runners with lower numbers are closed first."""
+
+    always_closes_session: ClassVar[bool] = False
+    """Whether to close even a session that stores no values. That is for processes that come and go in numbers."""
+
+    def __init__(self, name: str) -> None:
+        """`name` identifies the dict in errors and warnings."""
+        self.stop_callbacks = StopCallbacks()
+        self._name = name
+        self._closing = False
+        self._waker = Waker()
+        self._to_start: dict[str, bool] = {}  # empty until `_prepare`, so that nothing starts a thread before then
+
+    def _prepare(self) -> None:
+        """Create the threads, without starting them."""
+        self.futures = Futures(self.copy, f"{OWN_THREADS}futures")
+        self._log_writer = LogWriter()
+        self._thread = CopyThread(self.copy, self._waker, self._ending, self._ended, self._periodic_check)
+        # This one keeps running while the copy stops, because a member writes to its disk then, too.
+        self._watcher = RegularWork("watchdog", self._watch, watchdog.INTERVAL)
+        self._is_released = False
+        self.closes_later = False
+        """Whether `close` has returned, or is going to, before the copy has stopped."""
+        self._to_start = {"threads": True}  # popped once: by `_start` to start them, or by `close` to prevent that
+        _runners.add(self)
+
+    # -- starting -----------------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        if self._to_start:
+            self._start()
+        self._waker.wake()
+
+    def _start(self) -> None:
+        """Start the threads, unless they were started before. If that fails, the dict is closed."""
+        before_threads(self._name)
+        if not self._to_start.pop("threads", False):
+            return
+        try:
+            at_end_of_child(_close_all)
+            self._log_writer.start()
+            for thread in (self._thread, self._watcher, *self._helpers):
+                thread.start()
+        except BaseException:
+            if not self._thread.begun:
+                self._thread.end_unstarted()
+            self.close()
+            raise
+        if self._closing:  # another thread has called `close` meanwhile, and may have missed these threads
+            self.close()
+
+    # -- running ------------------------------------------------------------------------------------------------------
+
+    _helpers: Sequence[HelperThread] = ()
+    """Further threads, which run as long as the copy does."""
+
+    def _watch(self) -> None:
+        """Do what the copy's thread can't do while it is held up (rule 3)."""
+        self.copy.leases.end_overdue()
+
+    def _periodic_check(self) -> None:
+        """Called periodically by the copy's thread. May raise `StorageError`."""
+
+    def _ending(self, error: ReplidictError) -> None:
+        """Called when the copy stops, before its waiting calls fail."""
+        for helper in self._helpers:
+            helper.stop()
+
+    def _ended(self) -> None:
+        """Called when the copy has stopped, as the last thing that its thread does."""
+        self._is_released = True  # set this before reading `closes_later`; `_close_later` does the reverse
+        self._watcher.stop()
+        self.futures.finish()
+        self._waker.close()
+        self._release()
+        if self.closes_later:
+            self._log_writer.finish()
+        if self.copy.failure is not None:
+            self.stop_callbacks.tell(self.copy.failure)
+
+    def _release(self) -> None:
+        """Release whatever else the copy's thread has used."""
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    def close(self, *, farewell: bool = True) -> None:
+        """Stop the copy and release everything. Idempotent. Any thread or signal handler may call this.
+
+        If `farewell` is False, this process's leases are not revoked. They expire as if the process had been killed.
+
+        If the caller can't wait, such as a finalizer in a thread of this package, this returns at once, and the copy
+        stops later.
+        """
+        self._closing = True
+        can_wait = self._can_wait()
+        if self._to_start.pop("threads", False):
+            self._thread.end_unstarted()
+        elif can_wait and farewell:
+            self.futures.await_answers()
+            self._revoke(REVOKE_TIMEOUT if self.copy.has_leader else 0.0)
+            self._hand_over()
+        if not can_wait:
+            self._close_later()
+        self._thread.stop()
+        has_stopped = can_wait and self._await_stop()
+        self._after_stop(has_stopped)
+        if has_stopped:
+            self._watcher.join()
+            self.futures.join()
+            self._log_writer.finish()
+            self._log_writer.join()
+            _runners.discard(self)
+
+    def _can_wait(self) -> bool:
+        """Whether the calling thread may wait for the copy to stop."""
+        return not in_own_thread()
+
+    def _revoke(self, seconds: float) -> None:
+        """Revoke this process's leases and close its session, and wait up to `seconds` for that."""
+        deadline = clock() + seconds
+        self.copy.leases.end_all(seconds)
+        self.copy.proposals.close_session(deadline - clock(), always=self.always_closes_session)
+
+    def _hand_over(self) -> None:
+        """Pass on this copy's duties in the cluster, just before it stops."""
+
+    def _close_later(self) -> None:
+        self.closes_later = True
+        if self._is_released:
+            self._log_writer.finish()
+
+    def _await_stop(self) -> bool:
+        """Wait until the copy has stopped. Returns False if this runner gives up waiting."""
+        return self._thread.join()
+
+    def _after_stop(self, has_stopped: bool) -> None:
+        """Finish closing, in the thread that has called `close`. Unless the copy `has_stopped`, this must not wait."""
+
+    def close_unreferenced(self) -> None:
+        """Close the dict if the program has not done so. Called when the dict is no longer referenced, and when the
+        interpreter exits."""
+        if self._closing:
+            return
+        try:
+            if self._thread.begun:
+                text = f"a ReplicatedDict in {self._name!r} was not closed: use `with`, or call close()"
+                warnings.warn(text, ResourceWarning, stacklevel=2)
+        finally:
+            self.close()
+
+    # -- forking ------------------------------------------------------------------------------------------------------
+
+    def after_fork(self) -> None:
+        """Let go of the parent's threads in a forked child. The child has only one thread, so this must not wait."""
+        _runners.discard(self)
+        self._to_start.clear()
+        self._thread.abandon()
+        self._waker.abandon()
+        self._waker = Waker()
+
+
+_runners: weakref.WeakSet[ThreadRunner] = weakref.WeakSet()
+
+
+def open_runners() -> list[ThreadRunner]:
+    """Return the runners of this process that have not been closed completely."""
+    return list(_runners)
+
+
+def _after_fork_in_child() -> None:
+    for runner in open_runners():
+        runner.after_fork()
+
+
+def _close_all() -> None:
+    """Close all runners, because the interpreter is exiting. An error in one doesn't keep the others open."""
+    with ExitStack() as closing:  # runs its callbacks in reverse order
+        for runner in sorted(open_runners(), key=lambda runner: runner.exit_order, reverse=True):
+            closing.callback(runner.close)  # an earlier `close` may have returned before the copy had stopped
+            closing.callback(runner.close_unreferenced)
+
+
+in_forked_child(_after_fork_in_child)
+atexit.register(_close_all)

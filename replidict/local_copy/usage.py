@@ -1,0 +1,145 @@
+"""Adds up the keys of a full copy by prefix, while another thread keeps changing it.
+
+Rules:
+
+1. Every key may be a group of its own. Growing, sorting, encoding or freeing a million groups in one call would hold
+   the GIL, and so the node, for too long, and a full node has no memory for them. So the groups are kept encoded, and
+   spread by hash over many buckets. Each bucket is added up and sorted by itself, and then all are merged.
+2. Keys and values are from one moment. Whether a key has a ttl or is a job is looked up when the key is counted.
+
+The dict keeps no totals by prefix, so writes pay nothing for this. The thread that counts often gives up the GIL.
+`python -m benchmarks usage` measures what it does to writes.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from itertools import chain, islice
+from time import perf_counter
+from typing import TypeVar
+
+import msgspec
+
+from replidict.fsm.key_index import INDEX_COST
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import JOB_BYTES
+from replidict.fsm.state_machine import StateMachine
+from replidict.local_copy.key_ranges import count_keys, pairs_in_order
+from replidict.messages.effects import Answer, Row
+from replidict.messages.queries import SumUsage, pack_text, unpack_text
+from replidict.runtime.gil import yield_gil
+from replidict.runtime.long_work import in_parts
+
+Element = TypeVar("Element")
+
+TURN = 0.0003
+"""After how many seconds other threads get the GIL, which a write needs many times. A fixed number of keys would take
+longer on a slow machine, where the leader would then count as busy, and hand over."""
+
+LISTED_MAX = 10_000
+"""The most keys that are found through the index, which holds the GIL meanwhile."""
+
+KEYS_PER_BUCKET = 500
+GROUPS_PER_BLOCK = 16
+GROUPS_PER_ROW = 250
+
+
+class _Group(msgspec.Struct, array_like=True, gc=False, order=True):
+    """The keys with one prefix. The size is negated, so that groups sort largest first, and then by prefix."""
+
+    negated_bytes: int
+    prefix: bytes
+    keys: int
+
+
+_decode_groups = msgspec.msgpack.Decoder(list[_Group]).decode
+_encode_lines = msgspec.json.Encoder().encode_lines
+_decode_lines = msgspec.json.Decoder(_Group).decode_lines
+
+
+def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
+    """Answer the query. With `only`, count just the keys with these prefixes, which must be under the query's."""
+    under = unpack_text(query.prefix)
+    items = _items_to_count(machine, under)
+    buckets = [bytearray() for _ in range(len(items) // KEYS_PER_BUCKET + 1)]
+    for group in _count(machine, items, under, only):
+        buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
+    del items  # until now, each write has had to keep the old value
+    runs = []
+    for bucket in _sharing_gil(filter(None, buckets)):
+        runs.append(_packed(sorted(_add_up(_decode_lines(bucket)))[: query.limit]))
+        bucket.clear()
+    groups = _sharing_gil(islice(heapq.merge(*runs), query.limit))
+    parts = in_parts(groups, lambda _: 1, GROUPS_PER_ROW)
+    return Answer(rows=[Row(b"", msgspec.msgpack.encode(part), 0, 0) for part in parts])
+
+
+def _items_to_count(machine: StateMachine, under: str) -> Mapping[Hashable, Item]:
+    """Return the items with a prefix if they are a small part of the dict, and otherwise all items."""
+    if under and count_keys(machine, under) <= min(len(machine.items) // INDEX_COST, LISTED_MAX):
+        return dict(pairs_in_order(machine, under, None, None)[1])
+    return machine.copy()
+
+
+def groups_in(answer: Answer) -> Iterator[tuple[str, int, int]]:
+    """Yield the prefix, the number of keys and the size of each group in an answer."""
+    for row in _sharing_gil(answer.rows):
+        for group in _decode_groups(row.value):
+            yield unpack_text(group.prefix), group.keys, -group.negated_bytes
+
+
+def _count(
+    machine: StateMachine, items: Mapping[Hashable, Item], under: str, only: tuple[str, ...] | None
+) -> Iterator[_Group]:
+    """Yield subtotals. If there are many prefixes, each may have several."""
+    weigh_key, expiry_bytes = machine.weights
+    expiring = machine.coordination.leases.expiring
+    jobs = machine.coordination.queues.jobs
+    wanted = under if only is None else only
+    recent: dict[str, _Group] = {}
+    for key, item in _sharing_gil(items.items()):
+        text = key if type(key) is str else ""
+        if not text.startswith(wanted):
+            continue
+        prefix = text[: text.find("/", len(under)) + 1] or under
+        if (group := recent.get(prefix)) is None:
+            if len(recent) >= KEYS_PER_BUCKET:
+                yield from _sharing_gil(recent.values())
+                recent.clear()
+            group = _Group(0, pack_text(prefix), 0)
+            recent[prefix] = group
+        size = weigh_key(item.stored_key) + len(item.value)
+        if item.position in expiring:
+            size += expiry_bytes
+        if (job := jobs.get(item.position)) is not None:
+            size += JOB_BYTES + job.text_bytes
+        group.keys += 1
+        group.negated_bytes -= size
+    yield from recent.values()
+
+
+def _add_up(subtotals: list[_Group]) -> Iterable[_Group]:
+    totals: dict[bytes, _Group] = {}
+    for group in _sharing_gil(subtotals):
+        if (total := totals.setdefault(group.prefix, group)) is not group:
+            total.keys += group.keys
+            total.negated_bytes += group.negated_bytes
+    return totals.values()
+
+
+def _sharing_gil(elements: Iterable[Element]) -> Iterator[Element]:
+    """Iterate, and release the GIL whenever the loop has run for `TURN` seconds."""
+    due = perf_counter() + TURN
+    for element in elements:
+        yield element
+        if perf_counter() >= due:
+            yield_gil()
+            due = perf_counter() + TURN
+
+
+def _packed(groups: list[_Group]) -> Iterator[_Group]:
+    """Return an iterator that keeps the groups encoded until they are due."""
+    starts = range(0, len(groups), GROUPS_PER_BLOCK)
+    blocks = [msgspec.msgpack.encode(groups[start : start + GROUPS_PER_BLOCK]) for start in starts]
+    return chain.from_iterable(map(_decode_groups, blocks))

@@ -1,0 +1,710 @@
+"""Keeps the most recent changes in memory for watches, and wakes the watchers affected by a new change."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby
+from math import inf
+from operator import attrgetter
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+import msgspec
+from typing_extensions import override
+
+from replidict.errors import HistoryLost
+from replidict.fsm.outcomes import KeyChange, Removal
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.key_ranges import PAUSES
+from replidict.runtime.fork_hooks import process_id
+from replidict.runtime.gil import pause
+from replidict.runtime.long_work import paced
+from replidict.runtime.threads import in_node_thread
+
+# -- watcher wakeups --------------------------------------------------------------------------------------------------
+#
+# An index of the watchers by key and prefix, so that a change wakes only the watchers that it affects.
+#
+# Rules:
+#
+# 1. However many watchers are waiting, a change costs one lookup by key, and one for each prefix length in use.
+# 2. When a watcher is woken, it is removed from the index until it is armed again. So a watcher that never reads costs
+#    nothing.
+# 3. There is no lock, because a signal handler or the garbage collector may arm or close a watcher at any moment.
+#    Arming and closing only append to a queue, and only the node's thread uses the index.
+
+
+@dataclass(frozen=True)
+class Interest:
+    """Which changes a watcher wants: changes to one key, changes to all str keys with a certain prefix, or all changes.
+
+    Keys are compared by their places (see `fsm.values.equality`), so key equality works as in a `dict`.
+    """
+
+    key: frozenset[Hashable] | None = None
+    """The place of the key. It is in a set, so that `covers` compares places as a `dict` does: first by hash, and only
+    then with `==`."""
+
+    prefix: str | None = None
+
+    encoded: bytes | None = None
+    """The encoded key, for a watch that a node has to be told of."""
+
+    only: Callable[[Hashable], bool] | None = None
+    """If given, changes are left out unless this is true of their key. They may still wake the watcher."""
+
+    def covers(self, key: Hashable) -> bool:
+        """Whether the watcher wants changes to a key. `key` is the place of that key."""
+        if self.only is not None and not self.only(key):
+            return False
+        if self.key is not None:
+            return key in self.key
+        return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
+
+
+def place_of(change: KeyChange) -> Hashable:
+    """Return the place of the key that has changed (see `fsm.values.equality`)."""
+    key = change.stored_key
+    return key if isinstance(key, str) else canonical_key(key)
+
+
+class Watcher(Protocol):
+    """A `Cursor` or a `Tap`."""
+
+    interest: Interest
+    wake: Callable[[], object]
+    closed: bool
+    first: int | None
+
+
+Cursors: TypeAlias = dict[Watcher, None]
+"""An ordered set, so that a simulation wakes its watchers in the same order each time."""
+
+
+@dataclass(eq=False, slots=True)
+class Waiters:
+    """The open cursors of one node, and an index of those that are waiting for changes."""
+
+    opened: Cursors = field(default_factory=dict)
+    queue: deque[Watcher] = field(default_factory=deque)
+    """Cursors that were armed or closed since the last call to `settle`."""
+    _of_all: dict[None, Cursors] = field(default_factory=dict)  # watchers of all changes; the only key is None
+    _of_key: dict[Hashable, Cursors] = field(default_factory=dict)
+    _of_prefix: dict[str, Cursors] = field(default_factory=dict)
+    _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
+    _found: list[Watcher] = field(default_factory=list)
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def arm(self, waiter: Watcher) -> None:
+        """Register a cursor to be woken by the next matching change. The caller must then check for changes again, or
+        it may miss some."""
+        self.queue.append(waiter)
+
+    def wake_all(self) -> None:
+        """Wake all waiters, because the node has stopped."""
+        for waiter in list(self.opened):
+            waiter.wake()
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """Update the index with the waiters that were armed or closed."""
+        queue = self.queue
+        while queue:
+            waiter = queue.popleft()
+            groups, name = self._place(waiter.interest)
+            if not waiter.closed:
+                groups.setdefault(name, {})[waiter] = None
+            elif name in groups:
+                groups[name].pop(waiter, None)
+                if not groups[name]:
+                    del groups[name]
+        if len(self._lengths) > len(self._of_prefix):
+            self._lengths = {len(prefix) for prefix in self._of_prefix}
+
+    def _place(self, interest: Interest) -> tuple[dict[Any, Cursors], Hashable]:
+        if interest.key is not None:
+            (key,) = interest.key
+            return self._of_key, key
+        if interest.prefix is not None:
+            self._lengths.add(len(interest.prefix))
+            return self._of_prefix, interest.prefix
+        return self._of_all, None
+
+    def find(self, changes: Sequence[KeyChange], number: int) -> None:
+        """Find the waiters affected by these changes. `number` identifies the piece that contains the changes, and that
+        piece is already visible to readers."""
+        if self._of_all:
+            self._mark(self._of_all.pop(None), number)
+        unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
+        for change in paced(changes):
+            if len(self._of_key) + len(self._of_prefix) == unconcerned:
+                return
+            key = place_of(change)
+            if self._of_key and key in self._of_key:
+                self._mark(self._of_key.pop(key), number)
+            if self._of_prefix and type(key) is str:
+                for length in self._lengths:
+                    if key[:length] in self._of_prefix:
+                        self._mark(self._of_prefix.pop(key[:length]), number)
+
+    def _unconcerned_by(self, removal: Removal) -> int:
+        """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
+        removed keys one by one."""
+        if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
+            return 0
+        keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
+        return keys + sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
+
+    def find_all(self, number: int) -> None:
+        """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
+        for groups in (self._of_all, self._of_key, self._of_prefix):
+            for waiting in groups.values():
+                self._mark(waiting, number)
+            groups.clear()
+
+    def _mark(self, waiting: Cursors, number: int) -> None:
+        for waiter in waiting:
+            if waiter.first is None:
+                waiter.first = number
+        self._found += waiting
+
+    def wake(self) -> None:
+        """Wake the waiters that `find` and `find_all` have found."""
+        if self._found:
+            found = self._found
+            self._found = []
+            for waiter in found:
+                waiter.wake()
+
+
+# -- watch history ----------------------------------------------------------------------------------------------------
+#
+# The most recent changes of a node's dict, in memory, and the cursors that read them.
+#
+# Rules:
+#
+# 1. The node's thread writes and any thread reads, without a lock. Each step is one atomic operation on a `dict`, a
+#    `deque` or an attribute, and the steps are ordered so that readers never get wrong results.
+# 2. Changes that were applied together form a piece. The changes of one operation are never split across pieces. When
+#    the history is full, the oldest piece is dropped. `oldest` is updated just before, so a reader that finds a piece
+#    missing knows why. Dropping takes time, so after a mass deletion, the next few writes drop the excess.
+# 3. A cursor arms its waiter first and then looks for changes. The node's thread adds changes first and then looks for
+#    waiters. So no change is missed.
+# 4. A cursor raises `HistoryLost` only if a dropped change is, or might be, relevant to its watcher.
+
+
+PIECE_BYTES = 180
+"""The memory that Python needs for a piece, in bytes, without its changes."""
+
+CHANGE_BYTES = 180
+"""The memory that Python needs for each change in a piece, in bytes, without its key and value."""
+
+DROP_AT_ONCE = 2_000
+"""Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
+may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
+
+MIRRORED_ENTRIES = 1_000
+"""How many changes `MirroredChanges` keeps. A transaction that falls further behind compares all its reads once."""
+
+MIRRORED_BYTES = 500_000
+"""How many bytes `MirroredChanges` keeps."""
+
+FEW_CHANGES = 100
+"""A piece with at most this many changes is searched without a `ChangeIndex`."""
+
+FEW_WATCHERS = 8
+"""While there are at most this many watchers, searching a piece for each is quicker than sorting it."""
+
+BLOCK = 2_000
+"""How many changes of a piece are sorted in one call."""
+
+
+class ChangeIndex:
+    """The changes of a large piece, sorted by key, so that each of many watchers finds its own without reading all.
+
+    The first reader sorts them. Any thread may use this: at worst, two of them sort the same block.
+    """
+
+    def __init__(self, changes: Sequence[KeyChange]) -> None:
+        self._changes = changes
+        self._blocks: dict[int, array[int]] = {}  # the sorted offsets of each block, by its first offset
+
+    def sort_next_block(self) -> bool:
+        """Sort another block. Returns False if all were sorted already."""
+        start = BLOCK * len(self._blocks)
+        if start >= len(self._changes):
+            return False
+        offsets = range(start, min(start + BLOCK, len(self._changes)))
+        self._blocks[start] = array("I", sorted(offsets, key=self._rank_at))
+        return True
+
+    def offsets(self, interest: Interest) -> Sequence[int]:
+        """Return where the piece has changes to the key or under the prefix of an interest, in order."""
+        if interest.key is not None:
+            [place] = interest.key
+            wanted = _rank(place)
+            rank_at = self._rank_at
+        elif interest.prefix:
+            wanted = _rank(interest.prefix)
+            rank_at = partial(self._rank_at, length=len(interest.prefix))
+        else:
+            return range(len(self._changes))
+        while self.sort_next_block():
+            pass
+        found: list[int] = []
+        for block in [*self._blocks.values()]:
+            found += block[bisect_left(block, wanted, key=rank_at) : bisect_right(block, wanted, key=rank_at)]
+        return sorted(found)
+
+    def _rank_at(self, offset: int, length: int | None = None) -> Rank:
+        """Return the rank of a change's key. With `length`, a str key is cut to that many characters."""
+        place = place_of(self._changes[offset])
+        return _rank(place[:length] if type(place) is str else place)
+
+
+Rank: TypeAlias = tuple[bool, Any]
+
+
+def _rank(place: Hashable) -> Rank:
+    """Return something by which the places of keys of any type can be sorted."""
+    if type(place) is str:
+        return True, place
+    is_storable = type(place) is tuple and type(place[0]) is bytes
+    return False, place if is_storable else ()
+
+
+class _Piece(msgspec.Struct, gc=False):
+    """Changes that were applied together, and their size in memory."""
+
+    changes: Sequence[KeyChange]
+    bytes: int
+    index: ChangeIndex | None = None
+
+
+class History:
+    """The most recent changes of one node, as many as the limits allow."""
+
+    def __init__(self, machine: StateMachine, most_entries: int, most_bytes: int) -> None:
+        """The history is empty at first, and begins after the current revision of `machine`."""
+        self.oldest = machine.revision
+        """The history contains the changes after this revision."""
+        self.newest = machine.revision
+        """The history contains the changes up to and including this revision."""
+        self.announced = machine.revision
+        """All watchers affected by changes up to this revision have been woken, or will be at the end of this step."""
+        self.waiters = Waiters()
+        self.copying = 0
+        """How many of the open taps are not watches."""
+        self._machine = machine
+        self._most_entries = most_entries
+        self.most_bytes = most_bytes
+        """If this is lowered, the next change drops what no longer fits."""
+        self._pieces: dict[int, _Piece] = {}  # by number
+        self._first = 0  # the number of the oldest piece
+        self.end = 0  # the number of the next piece to add
+        self._entries = 0
+        self._bytes = 0
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    def watchers(self) -> int:
+        """The number of open watches."""
+        return len(self.waiters.opened) - self.copying
+
+    def piece(self, number: int) -> Sequence[KeyChange]:
+        """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
+        below `end`."""
+        piece = self._pieces.get(number)
+        return () if piece is None else piece.changes
+
+    def index_of(self, number: int) -> ChangeIndex | None:
+        """Return the index of the piece with this number, or None if it needs none or was dropped."""
+        piece = self._pieces.get(number)
+        if piece is None or len(piece.changes) <= FEW_CHANGES or len(self.waiters.opened) <= FEW_WATCHERS:
+            return None
+        if piece.index is None:
+            piece.index = ChangeIndex(piece.changes)
+        return piece.index
+
+    def find(self, revision: int) -> int:
+        """Return the number of the first piece with changes after `revision`."""
+        first = self._first
+
+        def last_revision(number: int) -> int:
+            changes = self.piece(number)
+            return changes[-1].revision if changes else 0
+
+        return first + bisect_right(range(first, self.end), revision, key=last_revision)
+
+    def has_changed(self, key: bytes, after: int) -> bool:
+        """Whether the history has a change to an encoded key after this revision."""
+        pieces = map(self.piece, range(self.find(after), self.end))
+        return any(change.key == key and change.revision > after for piece in pieces for change in piece)
+
+    def changes_after(self, revision: int, most: float = inf) -> list[KeyChange] | None:
+        """Return all changes after a revision that readers can see, in order. Returns None if some were dropped or have
+        not been added yet, or if there are more than `most`."""
+        is_installing = self._machine.settled < 0  # a snapshot replaces the keys before it sets the revision
+        if is_installing or not self._reaches(self._machine.revision):
+            return None
+        found: list[KeyChange] = []
+        for piece in map(self.piece, range(self.find(revision), self.end)):
+            first = bisect_right(piece, revision, key=attrgetter("revision"))
+            if len(found) + len(piece) - first > most:
+                return None
+            found += piece[first:]
+        return found if revision >= self.oldest else None  # check last: `oldest` is updated before a piece is dropped
+
+    def _reaches(self, revision: int) -> bool:
+        """Whether the changes up to a revision have been added. Waits briefly if the node's thread is about to."""
+        for _ in range(PAUSES):
+            if self.newest >= revision or in_node_thread():
+                break
+            pause()
+        return self.newest >= revision
+
+    def lost(self, revision: int) -> HistoryLost:
+        """Return the error for a reader at this revision, whose next changes were dropped."""
+        return lost_history(revision, self.oldest, self.newest)
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    def follow(self) -> None:
+        """Add the changes that the state machine has made since the last call."""
+        revision = self._machine.revision
+        if revision == self.newest:
+            return
+        for changes in self._machine.take_events():
+            if changes and changes[0].kind == "clear":
+                self._drop_all(changes[0].revision)
+                self._announce_loss()
+                changes = changes[1:]
+            if changes:
+                self.keep(changes if type(changes) is Removal else tuple(changes))
+        self.newest = revision
+        self.announced = revision
+
+    def keep(self, changes: Sequence[KeyChange]) -> None:
+        """Add changes as one or more pieces, and find the affected watchers."""
+        count = len(changes)
+        size = PIECE_BYTES + CHANGE_BYTES * count
+        # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
+        # replaces it, it is counted as the `previous` value of that change.
+        if type(changes) is Removal:
+            size += sum([len(item.stored_key) + len(item.value) for item in paced(changes.items)])
+        else:
+            for each in changes:
+                size += len(each.stored_key) + len(each.previous or b"")
+        number = self.end
+        if count > self._most_entries or size > self.most_bytes:
+            if changes[0].revision != changes[-1].revision:
+                for _, command in groupby(changes, attrgetter("revision")):
+                    self.keep(tuple(command))
+                return
+            self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
+        else:
+            self._entries += count
+            self._bytes += size
+            if self._entries > self._most_entries or self._bytes > self.most_bytes:
+                self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
+            self._pieces[number] = _Piece(changes, size)
+            self.end += 1
+        if self.waiters.opened:
+            self.waiters.settle()
+            self.waiters.find(changes, number)
+
+    def _make_room(self, most_dropped: int, size: int) -> None:
+        """Drop old pieces for a new one of this size, which the totals include already."""
+        least = self._entries - most_dropped
+        self._drop_first()
+        while self._entries > self._most_entries or self._bytes > self.most_bytes:
+            if self._entries <= least and self._bytes - size <= self.most_bytes:
+                break  # rule 2
+            self._drop_first()
+
+    def _drop_first(self) -> None:
+        piece = self._pieces[self._first]
+        self.oldest = piece.changes[-1].revision  # rule 2
+        self._first += 1
+        del self._pieces[self._first - 1]
+        self._entries -= len(piece.changes)
+        self._bytes -= piece.bytes
+
+    def _drop_all(self, revision: int) -> None:
+        """Drop everything up to `revision`. This skips one piece number, so that waiting cursors notice the gap."""
+        self.oldest = revision  # rule 2
+        self._first = self.end + 1
+        self.end = self._first
+        self._pieces = {}
+        self._entries = 0
+        self._bytes = 0
+
+    def _announce_loss(self) -> None:
+        self.waiters.settle()
+        self.waiters.find_all(self.end - 1)
+
+    def reset(self) -> None:
+        """Drop the history, because the changes that led to the current state are unknown: a snapshot was installed, or
+        the cluster was recovered."""
+        self._machine.take_events()
+        revision = self._machine.revision
+        if revision != self.newest:
+            self._drop_all(revision)
+            self.newest = revision
+            self._announce_loss()
+            self.announced = revision
+
+    def wake(self) -> None:
+        """Wake the watchers for which there are new changes."""
+        self.waiters.settle()
+        self.waiters.wake()
+
+
+class MirroredChanges(History):
+    """Which keys of a partial copy have changed recently, for its transactions. It has no values, and no watchers.
+
+    Each update is noted before it is applied, so this history is never behind the copy.
+    """
+
+    def __init__(self, machine: StateMachine) -> None:
+        super().__init__(machine, MIRRORED_ENTRIES, MIRRORED_BYTES)
+
+    def note(self, changes: Sequence[tuple[bytes, bool]], revision: int) -> None:
+        """Add an update. `changes` has each encoded key, and whether the key exists afterwards."""
+        if len(changes) > MIRRORED_ENTRIES:
+            self.note_gap(revision)
+        elif changes:
+            stored = [KeyChange(0, key, b"", revision, None, "set") for key, exists in changes if exists]
+            removed = [KeyChange(0, key, None, revision, None, "delete") for key, exists in changes if not exists]
+            self.keep(stored + removed)
+            self.newest = revision
+
+    def note_gap(self, revision: int) -> None:
+        """Add an update that may change any key."""
+        self._drop_all(revision)
+        self.newest = revision
+
+    @override
+    def _reaches(self, revision: int) -> bool:
+        return True
+
+
+class Found(NamedTuple):
+    """The changes of one revision that are relevant to the watcher. They are among the items `[start:stop]` of piece
+    number `piece`."""
+
+    revision: int
+    changes: Sequence[KeyChange]
+    piece: int
+    start: int
+    stop: int
+
+
+class Cursor:
+    """The position of one reader. Only one thread at a time may use it, but any thread may call `close`."""
+
+    def __init__(self, history: History, interest: Interest, wake: Callable[[], object], after: int) -> None:
+        """Read the changes after the revision `after`. Raises `HistoryLost` if they were dropped.
+
+        The node's thread calls `wake` when there are new changes. `close` calls it, too. It must not block or raise.
+        """
+        self.interest = interest
+        self.wake = wake
+        self.revision = after
+        """The reader has seen all changes up to this revision."""
+        self.first: int | None = None
+        """The number of the first piece that may contain new changes for the watcher. The node's thread sets this
+        number, and the cursor resets it to None."""
+        self.closed = False
+        """Whether the cursor was closed."""
+        self.history = history
+        self._process = process_id()
+        self._armed = False
+        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the number of a large piece, and `_offsets_in` it
+        self._next: tuple[int, int] | None = (history.find(after), 0)
+        """The piece and the item where the search continues, or None while the cursor is armed."""
+        if after < history.oldest:
+            raise self._lost()
+        history.waiters.opened[self] = None
+        self._look_ahead(after, *self._next)
+
+    @property
+    def inherited(self) -> bool:
+        """Whether this cursor was opened by the parent process, before a fork."""
+        return self._process != process_id()
+
+    def read(self) -> Found | None:
+        """Return the next relevant changes, all from the same revision, or None if there are none.
+
+        Until `passed` is called, each call returns the same changes. Raises `HistoryLost` if they were dropped.
+        """
+        while True:
+            if self._next is None:
+                # Read `announced` first, because `follow` sets it last.
+                announced = self.history.announced
+                first = self.first
+                if first is None:
+                    self.revision = max(self.revision, announced)
+                    return None
+                self._next = (first, 0)  # no earlier change is relevant to the watcher
+            found = self._find_next(self.revision, *self._next)
+            if found is not None:
+                return found
+            self._next = None
+
+    def passed(self, found: Found) -> None:
+        """Mark these changes as read, and look for the next ones. From now on, `HistoryLost` is raised only if the next
+        ones are dropped."""
+        self._look_ahead(found.revision, found.piece, found.stop)
+
+    def restart(self, revision: int) -> None:
+        """Continue after this revision. Raises `HistoryLost` if later changes were dropped."""
+        first = self.history.find(revision)
+        # Check after the search, because `_drop_first` updates `oldest` before it drops a piece.
+        if revision < self.history.oldest:
+            raise self._lost()
+        self._look_ahead(revision, first, 0)
+
+    def _look_ahead(self, revision: int, piece: int, at: int) -> None:
+        following: tuple[int, int] | None = (piece, at)
+        try:
+            found = self._find_next(revision, piece, at)
+            following = None if found is None else (found.piece, found.start)
+        except HistoryLost:
+            pass  # the next read raises it again
+        self._next = following
+        self.revision = revision
+
+    def _find_next(self, past: int, number: int, at: int) -> Found | None:
+        """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
+        history = self.history
+        while True:
+            end = history.end
+            while number < end:
+                piece = history.piece(number)
+                if not piece and past < history.oldest:
+                    raise self._lost()
+                if at < len(piece) and (found := self._find_in(piece, number, at, past)) is not None:
+                    return found
+                number += 1
+                at = 0
+            if self.first is not None:  # it was woken for changes that it has already read
+                self._armed = False
+                self.first = None
+            if self._armed:
+                return None
+            history.waiters.arm(self)  # rule 3: now look again
+            self._armed = True
+
+    def _find_in(self, piece: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
+        """Find the first relevant changes after revision `past` in one piece, from the offset `at` on."""
+        covers = self.interest.covers
+        offsets = range(len(piece)) if len(piece) <= FEW_CHANGES else self._offsets_in(piece, number)
+        for first in range(bisect_left(offsets, at), len(offsets)):
+            start = offsets[first]
+            revision = piece[start].revision
+            if revision > past and covers(place_of(piece[start])):
+                stop = bisect_right(piece, revision, start, key=attrgetter("revision"))
+                candidates = map(piece.__getitem__, offsets[first : bisect_left(offsets, stop)])
+                changes = [change for change in candidates if covers(place_of(change))]
+                return Found(revision, changes, number, start, stop)
+        return None
+
+    def _offsets_in(self, piece: Sequence[KeyChange], number: int) -> Sequence[int]:
+        """Return where a large piece may have relevant changes. The answer is kept for the piece's next revisions."""
+        if self._offsets[0] != number:
+            index = self.history.index_of(number)
+            self._offsets = (number, range(len(piece)) if index is None else index.offsets(self.interest))
+        return self._offsets[1]
+
+    def _lost(self) -> HistoryLost:
+        return self.history.lost(self.revision)
+
+    def close(self) -> None:
+        """Close the cursor, and wake its reader one last time. Idempotent, and safe in any thread, signal handler or
+        finalizer."""
+        if not self.closed:
+            self.closed = True
+            self.history.waiters.opened.pop(self, None)
+            self.history.waiters.queue.append(self)
+            self.wake()
+
+
+class Tap:
+    """Like a `Cursor`, but for the node's thread, which passes the changes on to another process. It doesn't search the
+    pieces, so that its user can spread that work over several steps."""
+
+    def __init__(
+        self, history: History, interest: Interest, wake: Callable[[], object], after: int, *, is_watch: bool
+    ) -> None:
+        """`wake` is called when `take` has something new, but only after the first call of `take`."""
+        self.interest = interest
+        self.wake = wake
+        self.closed = False
+        self.revision = after
+        """The changes up to this revision were taken, or are not wanted."""
+        self.first: int | None = history.find(after) if after >= history.oldest else -1
+        self._history = history
+        self._is_watch = is_watch
+        history.waiters.opened[self] = None
+        history.copying += not is_watch
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether changes were dropped that may be of interest, and have not been taken."""
+        history = self._history
+        first = self.first
+        if first is None or self.revision >= history.oldest:
+            return False
+        return first < 0 or (first < history.end and not history.piece(first))
+
+    def take(self) -> range | None:
+        """Return the numbers of the pieces that may have new changes of interest, or None if some were dropped. In
+        either case, continue with the next change."""
+        history = self._history
+        first = self.first
+        after = self.revision
+        has_lost = self.has_lost
+        self.first = None
+        self.revision = max(after, history.newest)
+        history.waiters.arm(self)
+        if first is None:
+            return range(history.end, history.end)
+        return None if has_lost else range(max(first, history.find(after)), history.end)
+
+    def close(self) -> None:
+        """Stop following the history."""
+        self.closed = True
+        del self._history.waiters.opened[self]
+        self._history.waiters.queue.append(self)
+        self._history.copying -= not self._is_watch
+
+
+def lost_history(revision: int, oldest: int, newest: int) -> HistoryLost:
+    """Return the error for a reader at `revision`, if the node only has the changes from `oldest` to `newest`."""
+    return HistoryLost(
+        f"this node no longer has all changes after revision {revision}, only those after {oldest} "
+        f"(it is at {newest}): begin with a snapshot, or watch with resync=True; "
+        "Options(history_entries=..., history_bytes=...) keep more",
+        oldest,
+        newest,
+    )
+
+
+def from_elsewhere(revision: int, reached: int, history: History) -> HistoryLost:
+    """Return the error for a reader that wants to resume from a revision that this cluster had not reached. `reached`
+    is the cluster's revision at the time when that was noticed."""
+    return HistoryLost(
+        f"revision {revision} is from another cluster or from the future, because this cluster was only at {reached} "
+        "when the watch began: begin with a snapshot, or watch with resync=True",
+        history.oldest,
+        history.newest,
+    )

@@ -1,0 +1,1 @@
+"""How a node finds, founds or joins its cluster over the network."""

@@ -1,0 +1,276 @@
+"""The thread of a node with `discover=`: looks up the addresses, and asks the nodes there.
+
+Until the node is a member, this thread does the networking for `raft.discovery.founding`. Then it looks for other
+clusters, and for members of its own cluster that the node doesn't know.
+
+A function that is given as `discover` is called up to ten times a second while the node is new, and every five seconds
+once it is a member. A call that hangs is repeated after 20 seconds.
+
+Rules:
+
+1. Only the node's thread runs the `Newcomer`, so a promise never overlaps with becoming a member.
+2. Addresses are asked in parallel, and each call has a deadline. A lookup that hangs is reported, and another one is
+   begun after a while (see `Lookups`).
+3. A node may call itself by another name than the address at which it was found. With TLS, its certificate must be for
+   the address that it claims, as on any incoming connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from replidict.client.rpc import Client
+from replidict.errors import ClosedError, ReplidictError, printable
+from replidict.messages.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
+from replidict.messages.discovery_messages import Founding, NodeReport
+from replidict.node.cluster.founding_guard import FoundingGuard
+from replidict.node.cluster.joining import Joiner
+from replidict.node.cluster.supersede_notifier import REQUEST_INTERVAL, notice_of, take_notice
+from replidict.node.raft_node import RaftNode
+from replidict.node.relays.discover_source import STOP_POLL, Lookups, Source, resolve
+from replidict.raft.discovery.founding import Ask, Join, Newcomer, two_clusters
+from replidict.raft.elections import LEADERLESS_TIMEOUTS
+from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
+from replidict.security import Security
+from replidict.storage.directory import InitialState
+from replidict.storage.schema import old_clusters
+from replidict.transport.dialing import MISSED_AFTER
+from replidict.transport.timeouts import Timeouts
+
+logger = Logger(__name__)
+
+BACKOFF = 0.1, 1.0  # the initial and the maximum pause between the rounds of a newcomer, in seconds
+MEMBER_INTERVAL = 5.0  # the pause between the rounds of a member, in seconds
+REPORTED_FOR = 30.0  # how long the status names a second cluster after it was last found, in seconds
+REPEAT_AFTER = 60.0  # how often an unchanged reason for waiting is logged, in seconds
+LINES = 10  # the maximum number of log lines per minute for each level
+REASON_MAX = 600  # the maximum length of a reason that another node gives, in characters
+
+Returned = TypeVar("Returned")
+
+
+class _OtherCluster(NamedTuple):
+    id: str
+    stays: bool
+
+
+class Discovery(HelperThread):
+    """The thread that asks the addresses of `discover=` for as long as the node runs."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        security: Security,
+        source: Source,
+        voter: bool,
+        voter_count: int,
+        guard: FoundingGuard | None = None,
+    ) -> None:
+        """`guard` is None without `archive=`."""
+        super().__init__(self._repeat, "discovery")
+        self._node = node
+        self._security = security
+        self._voter = voter
+        self._voter_count = voter_count
+        self._objection: Callable[[], str | None] = (lambda: None) if guard is None else guard.waiting_for
+        self._address = node.engine.address
+        self._timeout = Timeouts.of(node.engine.state.options).handshake
+        self._lookups = Lookups(partial(resolve, source, self._address))
+        self._log_throttle = LogThrottle(self._address)
+        self._logged = (0, "")
+        self._logged_at = 0.0
+        self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
+
+    def _repeat(self) -> None:
+        began = clock()
+        pause, longest = BACKOFF
+        while self._node.read_only is None:
+            try:
+                if (newcomer := self._node.newcomer) is None:
+                    self._look_around()
+                    pause = min(1.5 * pause, MEMBER_INTERVAL)  # after a restart, other members may have moved, too
+                else:
+                    self._try_to_enter(newcomer)
+                    self._log_wait(newcomer, clock() - began)
+                    pause = min(1.2 * pause, longest)
+            except Exception as error:  # noqa: BLE001 -- the node would wait for ever without this thread
+                if not self._stopping.is_set and self._node.failure is None:
+                    self._log_throttle.log("error", clock(), f"discover= has failed, and is tried again: {error!r}")
+                pause = longest
+            self._log_throttle.tick(clock())
+            if self._stopping.wait(pause):
+                break
+        self._lookups.join()
+
+    def _check_running(self) -> None:
+        if self._stopping.is_set:
+            raise ClosedError("this node has stopped")
+
+    def _ask_all(self, addresses: list[str], ask: Callable[[Client], Returned]) -> dict[str, Returned | str]:
+        """Connect to these addresses in parallel, and call `ask` for each. Returns its results, or the errors."""
+
+        def ask_one(address: str) -> Returned | str:
+            try:
+                with Client(address, security=self._security, timeout=self._timeout, any_name=True) as client:
+                    return ask(client)
+            except (ReplidictError, ValueError) as error:
+                return why_call_failed(address, error)
+
+        self._check_running()
+        calls = {each: CallInThread(partial(ask_one, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
+        answers = {address: call.result() for address, call in calls.items()}
+        for call in calls.values():
+            call.join(STOP_POLL)
+        return answers
+
+    # -- before the node is a member ----------------------------------------------------------------------------------
+
+    def _try_to_enter(self, newcomer: Newcomer) -> None:
+        """Run one round of the newcomer (rule 1)."""
+        steps = newcomer.round(*self._lookups.result(self._check_running), self._objection)
+        result: object = None
+
+        def advance(result: object) -> Ask | Join | None:
+            with suppress(StopIteration):
+                return steps.send(result)
+            return None
+
+        try:
+            while (step := self._node.call_and_wait(partial(advance, result))) is not None:
+                if isinstance(step, Ask):
+                    result = self._ask_all(step.addresses, partial(self._report_of, step.founding))
+                else:
+                    result = self._ask_all([step.address], partial(self._join, step))[step.address]
+        except BaseException:
+            self._node.call(steps.close)  # withdraws a proposal
+            raise
+        self._node.call(partial(_note_other_cluster, self._node, newcomer.in_conflict, list(self._node.other_cluster)))
+
+    def _report_of(self, founding: Founding | None, client: Client) -> NodeReport:
+        if client.cluster_id:  # the handshake says enough, and a member may have a release without `DiscoverRequest`
+            return NodeReport(client.node_id, client.node_address, client.cluster_id)
+        return client.request(DiscoverRequest, founding=founding).report
+
+    def _join(self, step: Join, client: Client) -> InitialState:
+        if client.cluster_id != step.cluster_id:
+            raise ReplidictError("another node has taken its address")
+        joiner = Joiner(self._address, step.address, self._voter, self._security, self._timeout, self._voter_count)
+        return joiner.ask(client, self._node.store.member.identity.node_id, self._timeout)
+
+    def _log_wait(self, newcomer: Newcomer, seconds: float) -> None:
+        """Log what the node is waiting for. A short wait is normal, because the nodes don't start at the same time."""
+        if self._node.newcomer is None:
+            return
+        level = logging.ERROR if newcomer.in_conflict else logging.INFO if seconds < MISSED_AFTER else logging.WARNING
+        line = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}")
+        now = clock()
+        if line != self._logged or now >= self._logged_at + REPEAT_AFTER:
+            self._logged = line
+            self._logged_at = now
+            self._log_throttle.log("its wait", now, line[1], level, LINES)
+
+    # -- as a member --------------------------------------------------------------------------------------------------
+
+    def _look_around(self) -> None:
+        """Ask the addresses to which this member has no connection, and log an error if they have another cluster."""
+        addresses, problem = self._lookups.result(self._check_running)
+        if problem:
+            self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
+        connected = self._node.status().connected
+        own = self._node.store.member.identity.cluster_id
+        answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
+        found = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
+        self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
+        if others := {address: each.id for address, each in found.items() if each.stays}:
+            self._log_throttle.log("clusters", clock(), two_clusters({self._address: own, **others}), logging.ERROR)
+        if others or self._node.other_cluster:
+            self._node.call(partial(_note_other_cluster, self._node, others, addresses))
+
+    def _greet(self, client: Client) -> _OtherCluster | None:
+        """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
+        current members: all that this node knows may have moved, or have been replaced."""
+        engine = self._node.engine
+        own = self._node.store.member.identity.cluster_id
+        if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
+            # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
+            return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
+        if _is_other(client.cluster_id, self._node):
+            self._fetch_notices(client)
+        other = (
+            _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
+        )
+        is_needed = engine.state.leader is None if client.cluster_id == own else other is not None and other.stays
+        if is_needed:
+            answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
+            if answer.members is not None and answer.report.cluster_id == own:
+                self._node.call_and_wait(partial(engine.on_non_member, answer.members))
+        if client.cluster_id == own:
+            self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
+        return other
+
+    def _fetch_notices(self, client: Client) -> None:
+        """Ask a node of another cluster whether it was recovered from this one. If so, go on asking until this node
+        stops or has a leader, because each notice keeps it out of elections only for a while."""
+        own = self._node.store.member.identity.cluster_id
+        with suppress(ReplidictError):  # this node has stopped, or doesn't trust the founder
+            while self._node.engine.state.leader is None:
+                notices = client.request(DiscoverRequest, address=self._address).notices
+                if (notice := next((each for each in notices if each.cluster_id == own), None)) is None:
+                    return
+                take_notice(self._node, notice)
+                if self._stopping.wait(REQUEST_INTERVAL):
+                    return
+
+    def _stays(self, client: Client) -> bool:
+        """Whether both clusters are going to stay. If one of them has no leader, it may be the old cluster of a
+        recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
+        state = self._node.engine.state
+        now = clock()
+        if (
+            now - self._found_since.get(client.cluster_id, now)
+            > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout
+        ):
+            return True
+        return state.leader is not None and client.request(GetStatusRequest).status.leader is not None
+
+
+def why_call_failed(address: str, error: Exception) -> str:
+    """Return why this node's call to another one has failed. The other node has seen this one as a client."""
+    why = str(error).removeprefix(f"no connection to {address}: ").removeprefix(f"{address} refuses it: ")
+    return printable(re.sub(r"\b(a|this) client\b", "this node", why), REASON_MAX)
+
+
+def _is_other(cluster_id: str, node: RaftNode) -> bool:
+    """Whether this is the id of an unrelated cluster. `SupersedeNotifier` deals with those that the node recovered."""
+    return cluster_id not in ("", node.store.member.identity.cluster_id, *old_clusters(node.store.member.recovered))
+
+
+def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[str] = ()) -> None:
+    """Have the status name the addresses in `found`, and no other address that was `asked`. Only the node's thread may
+    call this."""
+    now = node.clock()
+    settled = set(asked)
+    kept = {address: until for address, until in node.other_cluster.items() if now < until and address not in settled}
+    node.other_cluster = kept | dict.fromkeys(found, now + REPORTED_FOR)
+
+
+def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
+    """Answer the request of another node's `Discovery`. Only the node's thread may call this."""
+    if node.newcomer is not None:
+        if node.read_only is not None:  # a promise would not survive a restart
+            raise ReplidictError("its files were deleted while it ran: restart it")
+        return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
+    me = node.store.member.identity
+    if request.cluster_id not in ("", me.cluster_id):  # even an old cluster: it names itself only if it stays
+        clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
+        node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
+        _note_other_cluster(node, [printable(request.address)])
+    report = NodeReport(me.node_id, me.address, me.cluster_id)
+    notices = [notice_of(node, old) for old in old_clusters(node.store.member.recovered).values()]
+    return DiscoverAnswer(request.id, report, node.engine.members_are(), notices)

@@ -1,0 +1,178 @@
+"""`join=`: how a new node joins a running cluster, and how a node with data checks that it is in that cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from replidict.client.rpc import Client, UnreachableError
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, SecurityError
+from replidict.messages import client_messages as msg
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import HelperThread, clock
+from replidict.security import Security, is_same
+from replidict.storage import schema
+from replidict.storage.directory import InitialState
+from replidict.version import THIS
+
+logger = Logger(__name__)
+
+CALL_SECONDS = 3.0  # how long the first attempt to connect may take; each further one may take as long as all before it
+RETRY_PAUSE = 0.2  # how long to wait between attempts, in seconds
+
+Returned = TypeVar("Returned")
+
+
+@dataclass(frozen=True)
+class Joiner:
+    """Adds the new node `address` to the cluster of `member`."""
+
+    address: str
+    member: str
+    voter: bool
+    security: Security
+    seconds: float
+    voter_count: int = 0
+    """0 without `discover=`."""
+
+    def join_cluster(self, node_id: str) -> InitialState:
+        """Join the cluster, and return the initial content of the new node's database.
+
+        The request is retried until it succeeds, the cluster refuses it, or `seconds` have passed. Retrying is safe,
+        because the `node_id` stays the same.
+
+        Raises `NotCommitted` if the node could not join in time, or `OutcomeUnknown` if it may have become a member
+        nevertheless. Raises `ValueError` if the new node's address is invalid, and `SecurityError` or another
+        `ReplidictError` if the cluster refuses the node.
+        """
+        return self._repeat(lambda client, seconds: self.ask(client, node_id, seconds))
+
+    def join_other_cluster(self, founder: schema.Identity) -> InitialState | None:
+        """Like `join_cluster`, for a founder. Returns None if `member` is of the founder's own cluster, which may need
+        its vote to elect a leader."""
+
+        def ask_if_other(client: Client, seconds: float) -> InitialState | None:
+            return None if client.cluster_id == founder.cluster_id else self.ask(client, founder.node_id, seconds)
+
+        return self._repeat(ask_if_other)
+
+    def _repeat(self, ask: Callable[[Client, float], Returned]) -> Returned:
+        address = self.address
+        member = self.member
+        seconds = self.seconds
+        deadline = clock() + seconds
+        unknown = False
+        while True:
+            give_up_if_cancelled()
+            left = max(deadline - clock(), 0.0)
+            try:
+                with Client(
+                    member, security=self.security, timeout=min(left, max(CALL_SECONDS, seconds - left))
+                ) as client:
+                    return ask(client, max(deadline - clock(), 0.0))
+            except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
+                unknown = unknown or isinstance(error, OutcomeUnknown)
+                why: ReplidictError = error
+            except ReplidictError as error:
+                kind = SecurityError if isinstance(error, SecurityError) else ReplidictError
+                raise kind(f"{address} can't join the cluster of {member}: {error}") from error
+            if clock() + RETRY_PAUSE >= deadline:
+                raise (OutcomeUnknown if unknown else NotCommitted)(
+                    f"{address} could not join the cluster of {member} within {seconds:g} s: {why}. Start it again, "
+                    "with the same directory: it continues from there"
+                ) from why
+            time.sleep(RETRY_PAUSE)
+
+    def ask(self, client: Client, node_id: str, seconds: float) -> InitialState:
+        """Ask once to be admitted. Raises the error that the member reports."""
+        who = self.address, node_id, self.voter, *THIS, self.voter_count
+        client.timeout = seconds
+        reply = client.request(msg.JoinRequest, *who)
+        logger.info("%s: admitted by %s to its cluster", self.address, self.member)
+        members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
+        return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))
+
+    def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> bool:
+        """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters. Returns
+        whether that could be checked.
+
+        `cluster_ids` contains the id of the node's cluster. For the founder of a recovered cluster, it also contains
+        the old clusters' ids, because the founder must be able to start and tell the old members to stop.
+
+        Users start a node with the same `join=` every time, even when `member` is down or was removed. So it is not an
+        error if `member` doesn't answer.
+        """
+        known = sorted(members)
+        if any(is_same(self.member, each) for each in known):
+            return True
+        try:
+            found = self.cluster_id(self.seconds)
+        except ReplidictError as error:
+            logger.info("%s: join= has no effect: %s holds a member already. %s", self.address, path, error)
+            return False
+        if found not in cluster_ids:
+            raise ValueError(
+                f"{path} holds a node of a different cluster than {self.member}, with the members "
+                f"{', '.join(known)}. To join {self.member}, give this node an empty directory: what is in this one is "
+                "not carried over. To stay in its present cluster, leave out join="
+            )
+        return True
+
+    def cluster_id(self, timeout: float) -> str:
+        """Return the id of `member`'s cluster. Raises the same errors as `Client`. A node that has no cluster
+        yet counts as unreachable."""
+        with Client(self.member, security=self.security, timeout=timeout) as client:
+            if not client.cluster_id:
+                raise UnreachableError(f"{self.member} is not a member of a cluster yet")
+            return client.cluster_id
+
+
+def joiner(address: str, member: str | None, voter: bool, security: Security | None, seconds: float) -> Joiner | None:
+    """Return a `Joiner` that joins `member`'s cluster as `address`, or None for a node that joins no cluster."""
+    if member is None or security is None:
+        return None
+    return Joiner(address, member, voter, security, seconds)
+
+
+BACKOFF = 0.5, 10.0  # the initial and the maximum pause between attempts, in seconds
+WARN_EVERY = 600.0  # how often the warning is repeated for as long as it is true, in seconds
+
+
+class JoinCheck(HelperThread):
+    """Warns if the node that `join=` names turns out to belong to another cluster than this node.
+
+    A node with data ignores `join=`, and refuses to open if the named node is in another cluster. If the named node is
+    down at that time, this thread repeats the check until it answers. By then the program is using the dict, so the
+    node logs a warning and keeps running.
+    """
+
+    def __init__(self, joiner: Joiner, path: Path, cluster_ids: Container[str]) -> None:
+        """`cluster_ids` are as in `Joiner.check_joined`."""
+        super().__init__(self._check, "join check")
+        self._joiner = joiner
+        self._path = path
+        self._cluster_ids = cluster_ids
+
+    def _check(self) -> None:
+        joiner = self._joiner
+        pause, longest = BACKOFF
+        while not self._stopping.wait(pause):
+            try:
+                if joiner.cluster_id(CALL_SECONDS) in self._cluster_ids:
+                    return
+                problem = (
+                    f"{self._path} holds a node of a different cluster, so neither gets what is written to the other. "
+                    f"To join {joiner.member}, give this node an empty directory: what is in this one is not carried "
+                    "over. To stay in its present cluster, leave out join="
+                )
+            except UnreachableError:
+                pause = min(2 * pause, longest)
+                continue
+            except ReplidictError as error:
+                problem = f"{self._path} holds a node already, perhaps of a different cluster: {error}"
+            logger.warning("%s: join=%s has no effect: %s", joiner.address, joiner.member, problem)
+            pause = WARN_EVERY

@@ -1,0 +1,99 @@
+"""Mistakes in `peers=`: lets a founder take a corrected list, and does the networking for `node.founder_check`.
+
+Rules:
+
+1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) takes another `peers=`, or `join=`. To the
+   founders on its old list, that is the same as if it were down.
+2. It keeps its node id, which other founders may have pinned. It forgets its own pins, which belong to the old list.
+3. Given neither, it keeps its members. Otherwise it would found a cluster of one beside that of its peers.
+4. With `join=`, the file changes only after the node was admitted. If the join fails, the node is not opened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from replidict.client.rpc import Client
+from replidict.errors import ClosedError, ReplidictError
+from replidict.messages.client_messages import GetStatusRequest
+from replidict.node.cluster.discovery import why_call_failed
+from replidict.node.cluster.joining import Joiner
+from replidict.node.founder_check import FIRST_WAIT
+from replidict.runtime.cancellation import Cancellation, Cancelled
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread
+from replidict.security import Security, is_same, named_among
+from replidict.status import Status
+from replidict.storage.directory import founded_by
+from replidict.storage.store import Store
+from replidict.transport.sockets import listening
+
+logger = Logger(__name__)
+
+
+def take_correction(store: Store, address: str, founders: Sequence[str]) -> None:
+    """Make these addresses the node's members, if it may still take them. `founders` includes `address`."""
+    if len(founders) == 1 or not _may_correct(store, address):
+        return
+    old = store.member.members.voters
+    if {named_among(old, founder) for founder in founders} == set(old):
+        return
+    store.member.begin_anew(address, founded_by(founders)._replace(node_id=store.member.identity.node_id))
+    logger.info("%s: has taken the corrected peers=, instead of %s", address, ", ".join(old))
+
+
+def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
+    """Let a founder join a cluster, if it still may. Returns whether it has joined. Raises the errors of
+    `Joiner.join_cluster`."""
+    if not _may_correct(store, join.address):
+        return False
+    for sock in listening(join.address, listen):  # fail before joining if this node can't listen on its address
+        sock.close()
+    beginning = join.join_other_cluster(store.member.identity)
+    if beginning is not None:
+        store.member.begin_anew(join.address, beginning)
+    return beginning is not None
+
+
+def _may_correct(store: Store, address: str) -> bool:
+    """The node's own address may be spelled in another way. At a new address, the directory may be a copy."""
+    return store.member.has_promised_nothing and is_same(store.member.identity.address, address)
+
+
+class StatusCalls:
+    """Asks addresses for their status, with a thread for each call."""
+
+    def __init__(self, security: Security, timeout: float) -> None:
+        self._security = security
+        self._timeout = max(timeout, FIRST_WAIT)
+        self._cancellation = Cancellation()
+        self._calls: list[CallInThread[Status]] = []
+
+    def begin(self, address: str) -> Call[Status]:
+        """See `founder_check.StatusAt`."""
+        call = CallInThread(partial(self._run, address), f"{OWN_THREADS}founder check {address}")
+        self._calls = [call, *(each for each in self._calls if not each.done())]
+        return call
+
+    def _run(self, address: str) -> Status:
+        try:
+            return self._cancellation.run(partial(self._ask, address))
+        except Cancelled:
+            raise ClosedError("this node has stopped") from None
+
+    def _ask(self, address: str) -> Status:
+        try:
+            with Client(address, security=self._security, timeout=self._timeout, any_name=True) as client:
+                return client.request(GetStatusRequest).status
+        except (ReplidictError, ValueError) as error:
+            raise ReplidictError(why_call_failed(address, error)) from error
+
+    def stop(self) -> None:
+        """End all calls, without waiting for them."""
+        self._cancellation.request()
+
+    def join(self) -> None:
+        """Wait for the threads."""
+        for call in self._calls:
+            call.join(self._timeout)

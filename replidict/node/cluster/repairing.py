@@ -1,0 +1,227 @@
+"""Runs the steps of `node.repair.steps` over the network, while a damaged node is being opened."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from math import inf
+
+from typing_extensions import override
+
+from replidict.client.rpc import Client
+from replidict.errors import ReplidictError, StorageError, printable
+from replidict.messages.client_messages import RepairQuestion, RepairRequest, RepairVerdict
+from replidict.messages.copy_messages import NodeSettings
+from replidict.messages.peer_messages import Lineage
+from replidict.messages.transport import Node
+from replidict.node.cluster.discovery import REASON_MAX
+from replidict.node.cluster.joining import CALL_SECONDS
+from replidict.node.relays.discover_source import Listed, Source, resolve
+from replidict.node.repair.steps import Repair, RepairRefusedError
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.poller import make_poller
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, clock
+from replidict.security import Security, named_among
+from replidict.storage.damage import unrepaired
+from replidict.storage.directory import Directory, InitialState
+from replidict.transport.handshake import NodeIdentity
+from replidict.transport.tcp_transport import TcpTransport
+from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
+
+POLL = 0.01  # how often a wait checks whether it is over, in seconds
+RETRY_PAUSE = 0.1  # how long to wait between two questions, in seconds
+LOOKUP_PAUSE = 1.0  # how long to wait between two lookups of `discover=`, which may call a cloud's API, in seconds
+
+
+class Repairer:
+    """Repairs a locked directory. When a method returns, the directory can be opened like that of any new member."""
+
+    def __init__(
+        self, directory: Directory, settings: NodeSettings, security: Security | None, source: Source | None
+    ) -> None:
+        """`source` returns the addresses of `discover=`, if that was given."""
+        self._directory = directory
+        self._settings = settings
+        self._security = security
+        self._source = source
+        self._given = {*settings.founders, settings.join or settings.address} - {settings.address}
+
+    def resume(self) -> None:
+        """Finish a repair that was interrupted, if there is one. Raises `StorageError`."""
+        self._directory.check_notes()
+        if (repair := Repair.resume(self._directory.path)) is not None:
+            try:
+                self._run(repair, self._check_settings())
+            except RepairRefusedError as refusal:
+                raise _unfinished(repair, refusal) from None
+
+    def repair(self, finding: str) -> None:
+        """Repair the damage that `finding` describes. Raises `StorageError`."""
+        repair = None
+        try:
+            security = self._check_settings()
+            repair = Repair.begin(self._directory.path, finding, uuid.uuid4().hex, time.time())
+            self._run(repair, security)
+        except RepairRefusedError as refusal:
+            if repair is None or repair.record.stage == "asking":
+                raise unrepaired(self._directory.path, finding, str(refusal)) from None
+            raise _unfinished(repair, refusal) from None
+
+    def _check_settings(self) -> Security:
+        if not self._settings.options.repair:
+            raise RepairRefusedError("it was opened with Options(repair=False). Leave that out to allow a repair")
+        if self._security is None:
+            raise RepairRefusedError("it was opened without address=. If it has other members, give its address")
+        return self._security
+
+    def _run(self, repair: Repair, security: Security) -> None:
+        settings = self._settings
+        old = repair.record.old
+        address = named_among([old.address], settings.address)
+        if address != old.address and settings.discover is None:
+            raise RepairRefusedError(f"it belongs to the node {old.address}, not to {address}. Use its own address")
+        voter_count = 0 if settings.discover is None else settings.voter_count
+        deadline = clock() + settings.timeout
+
+        def create_database(beginning: InitialState) -> None:
+            self._directory.create_database(address, lambda: beginning)
+
+        with closing(_CallbackListener(repair.record.new_id, address, settings, security)) as listener:
+            wait = partial(listener.serve, deadline)
+            search = _LeaderSearch({*old.peers, *self._given}, self._source, security, wait)
+            while clock() < deadline:
+                verdict = search.ask(repair.question(address, voter_count))
+                if verdict is not None and repair.on_verdict(verdict, create_database):
+                    return
+                listener.serve(clock() + RETRY_PAUSE)
+        raise RepairRefusedError(
+            f"no leader has agreed to that within {settings.timeout:g} s ({search.reasons()}). A repair needs the "
+            "other voters to be a healthy majority: start this node again once they are, or see `replidict recover "
+            "--help` if they can't be"
+        )
+
+
+def _unfinished(repair: Repair, refusal: RepairRefusedError) -> StorageError:
+    return StorageError(
+        f"{repair.directory}: this damaged node has begun to repair itself, and can't go on, because {refusal}. The "
+        f"next start continues the repair. The damaged files are kept in {repair.directory / repair.record.folder}. If "
+        "the cluster was recovered or restored meanwhile, have this node join it with a new directory"
+    )
+
+
+class _LeaderSearch:
+    """Finds the leader, and asks it. Members are asked in parallel, so that a dead one doesn't use up the timeout."""
+
+    def __init__(
+        self, addresses: set[str], source: Source | None, security: Security, wait: Callable[[Callable[[], bool]], None]
+    ) -> None:
+        """`wait` returns when the given condition is true, or the time is up."""
+        self._addresses = addresses
+        self._source = source
+        self._security = security
+        self._wait = wait
+        self._lookup: Call[Listed] | None = None
+        self._lookup_at = -inf
+        self._calls: dict[str, Call[RepairVerdict]] = {}
+        self._leader: str | None = None
+        self._reasons: dict[str, str] = {}
+
+    def ask(self, question: RepairQuestion) -> RepairVerdict | None:
+        """Return a leader's verdict on this question or an earlier one, or None if no leader has answered yet."""
+        for address in [self._leader] if self._leader else self._candidates(question.address):
+            if address not in self._calls:
+                self._reasons.setdefault(address, "it has not answered")
+                self._calls[address] = CallInThread(partial(self._ask_one, address, question), f"{OWN_THREADS}repair")
+        look_again_at = inf if self._leader else clock() + RETRY_PAUSE  # `discover=` may have found more by then
+        self._wait(lambda: clock() >= look_again_at or any(call.done() for call in self._calls.values()))
+        found = None
+        self._leader = None
+        for address in [address for address, call in self._calls.items() if call.done()]:
+            verdict = self._calls.pop(address).result()
+            if verdict.why:
+                self._reasons[address] = printable(verdict.why, REASON_MAX)
+            if verdict.leader is not None:
+                self._addresses.add(verdict.leader)
+            if verdict.outcome != "elsewhere":
+                found = verdict
+                self._leader = address
+        return found
+
+    def _candidates(self, own: str) -> list[str]:
+        if self._lookup is not None and self._lookup.done():
+            addresses, problem = self._lookup.result()
+            self._addresses.update(addresses)
+            if problem:
+                self._reasons["discover="] = problem
+            self._lookup = None
+            self._lookup_at = clock() + LOOKUP_PAUSE
+        if self._source is not None and self._lookup is None and clock() >= self._lookup_at:
+            self._lookup = CallInThread(partial(resolve, self._source, own), f"{OWN_THREADS}discover")
+        return sorted(self._addresses - {own})
+
+    def _ask_one(self, address: str, question: RepairQuestion) -> RepairVerdict:
+        any_name = self._source is not None  # see `discovery`, rule 3
+        try:
+            with Client(address, security=self._security, timeout=CALL_SECONDS, any_name=any_name) as client:
+                return client.request(RepairRequest, question).verdict
+        except (ReplidictError, ValueError) as error:
+            return RepairVerdict("elsewhere", str(error).removeprefix(f"no connection to {address}: "))
+
+    def reasons(self) -> str:
+        """Return what the leader has last said or, without one, what each address has."""
+        addresses = [self._leader] if self._leader else sorted(self._reasons)
+        return "; ".join(f"{address}: {self._reasons[address]}" for address in addresses) or "nobody was asked"
+
+
+class _CallbackListener(ProgramListener):
+    """Shows the successor's id to whoever calls the node's address, and refuses everything else. It stands in for the
+    engine of its transport."""
+
+    def __init__(self, node_id: str, address: str, settings: NodeSettings, security: Security) -> None:
+        self._poller = make_poller()
+        try:
+            self._transport = TcpTransport(
+                self,
+                Node(address),
+                (),
+                poller=self._poller,
+                identity=NodeIdentity("", node_id, address),  # without a cluster, it refuses all members
+                listen=settings.listen,
+                security=security,
+                clock=clock,
+                max_frame_bytes=settings.options.max_frame_bytes,
+                timeouts=Timeouts.of(settings.options),
+                programs=self,
+            )
+        except ReplidictError as error:
+            raise RepairRefusedError(f"the leader could not call it back: {error}") from error
+
+    @override
+    def fresh_as_of(self) -> float:
+        return -inf  # so that no token is taken for revoked
+
+    def last_index(self) -> int:
+        return 0
+
+    def lineage(self) -> Lineage:
+        return Lineage()
+
+    def name_of(self, node_id: str, address: str) -> None:
+        """No caller is a member."""
+
+    def members_are(self) -> None:
+        """There are no members to tell a caller about."""
+
+    def serve(self, deadline: float, is_over: Callable[[], bool] = lambda: False) -> None:
+        """Answer calls until the deadline, or until `is_over` returns True."""
+        while clock() < deadline and not is_over():
+            give_up_if_cancelled()
+            self._poller.poll(POLL)
+            self._transport.tick(clock())
+
+    def close(self) -> None:
+        self._transport.destroy()

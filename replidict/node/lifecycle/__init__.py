@@ -1,0 +1,1 @@
+"""Opens and closes a node, with its directory, address and threads."""

@@ -1,0 +1,773 @@
+"""Opens and closes a node with its directory, address and threads, and releases them in a forked child.
+
+Rules:
+
+1. If a node can't be opened, no lock, socket or thread is left behind.
+2. A forked child closes the descriptors that it inherited and never uses the database. It must not even open the file
+   again: SQLite would rely on locks that only the parent holds, and could overwrite the parent's later writes.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import sqlite3
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from typing_extensions import override
+
+from replidict.client.rpc import Client
+from replidict.errors import ClosedError, DamagedStorageError, ReplidictError, SecurityError, StorageError, removed
+from replidict.fsm.values.codec import Codec
+from replidict.local_copy.dict_copy import STUCK_POLL, DictCopy
+from replidict.local_copy.runner import ThreadRunner, open_runners
+from replidict.messages.copy_messages import NodeSettings
+from replidict.messages.discovery_messages import Promises
+from replidict.messages.member_names import MOVING_LEVEL, without_id
+from replidict.messages.transport import Node as NodeName
+from replidict.node.admin import RETRY_PAUSE, ClusterAdmin
+from replidict.node.assembly import NodeParts
+from replidict.node.cluster.discovery import Discovery
+from replidict.node.cluster.founding_guard import FoundingGuard
+from replidict.node.cluster.joining import CALL_SECONDS, JoinCheck, Joiner
+from replidict.node.cluster.peer_lists import StatusCalls, join_instead, take_correction
+from replidict.node.cluster.repairing import Repairer
+from replidict.node.cluster.supersede_notifier import supersede_notifiers
+from replidict.node.environment import Environment, MemberSettings
+from replidict.node.raft_node import RaftNode
+from replidict.node.relays.discover_source import Source
+from replidict.node.serving.attached_processes import AttachedProcesses, NodeProcessState
+from replidict.node.serving.connected_processes import CONNECTED_MAX, ConnectedProcesses, cluster_identity
+from replidict.node.serving.local_clients import LocalClients
+from replidict.node.serving.request_handler import RequestHandler, remove_unsent_backups
+from replidict.node.upload_origin import NodeOrigin
+from replidict.options import HAND_OVER_WITHIN, NO_NETWORK
+from replidict.raft.duplicates import COPY_ADVICE
+from replidict.raft.engine import Engine, MakeTransport
+from replidict.raft.install_snapshot import tidy
+from replidict.runtime import watchdog
+from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.memory import memory_limit
+from replidict.runtime.operating_system import boot_id, sqlite_uri
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
+from replidict.security import Security, named_among
+from replidict.status import Status
+from replidict.storage.archive.node_files import note_archive
+from replidict.storage.archive.parts import restore_advice
+from replidict.storage.archive.upload import Uploader
+from replidict.storage.archive.urls import place_at
+from replidict.storage.database import connect
+from replidict.storage.directory import (
+    Directory,
+    InitialState,
+    InUseError,
+    absolute,
+    founded_by,
+    refused_copy,
+    without_cluster,
+)
+from replidict.storage.high_water_mark import read_mark
+from replidict.storage.lost_files import OpenFiles, PathListener
+from replidict.storage.schema import old_clusters
+from replidict.storage.store import Store
+from replidict.storage.write_ahead_log import wal_of
+from replidict.transport.admission import Clients
+from replidict.transport.handshake import NodeIdentity, new_process_id
+from replidict.transport.process_connections import ProcessConnection
+from replidict.transport.sockets import listening
+from replidict.transport.tcp_transport import NoTransport, TcpTransport
+from replidict.transport.timeouts import Timeouts
+from replidict.transport.token_gate import ProgramListener
+
+logger = Logger(__name__)
+
+POLL_INTERVAL = 5.0
+"""How often to check for new certificates, in seconds. A new file is not read until it has been unchanged for this
+long, because someone may still be copying it."""
+
+
+def _node_id_at(security: Security, address: str) -> Call[str]:
+    """Begin to find out which node answers at an address."""
+
+    def ask() -> str:
+        with Client(address, security=security, timeout=CALL_SECONDS) as client:
+            return client.node_id
+
+    return CallInThread(ask, f"{OWN_THREADS}call to a newcomer")
+
+
+def _renew_certificates(address: str, security: Security) -> None:
+    """Reload a node's certificates if their files were replaced. The files may be on a network file system."""
+    try:
+        if security.read_if_replaced():
+            logger.info("%s: uses its new certificates for all connections from now on", address)
+    except (SecurityError, OSError) as error:
+        logger.error("%s: keeps using its old certificates: %s", address, error)
+
+
+class NodeRunner(ThreadRunner, ProgramListener):
+    """A node that this process has opened."""
+
+    exit_order = 1
+
+    def __init__(
+        self,
+        directory: Directory,
+        settings: NodeSettings,
+        security: Security | None,
+        join: Joiner | None,
+        codec: Codec,
+        *,
+        source: Source | None = None,
+        repair_source: Source | None = None,
+        shared: bool = False,
+    ) -> None:
+        """Open the node in a locked directory, listen for other nodes, and start the threads.
+
+        The directory is released when the node stops, or if the node can't be opened. If the directory is empty, the
+        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background. If
+        the directory is damaged, it is repaired first.
+
+        Args:
+            directory: The locked directory.
+            settings: The node's address and options, and the founders if the node founds a cluster.
+            security: Protects the connections. None for a node without a network.
+            join: Adds the node to a running cluster. None if the node should not join one.
+            codec: Encodes the values.
+            source: The program's `discover=`, if that is a function.
+            repair_source: Takes the place of a `source` that works only once the node is open.
+            shared: Whether other processes will attach.
+
+        Raises:
+            StorageError: The directory can't be used.
+            ValueError: The directory belongs to another node.
+            RemovedError: The node was removed from its cluster.
+            ReplidictError: The address can't be used, or joining failed.
+        """
+        super().__init__(str(directory.path))
+        self._is_of_parent = False
+        self._node_process: NodeProcessState | None = None
+        self._helpers: list[HelperThread] = []
+        self._status_calls: StatusCalls | None = None
+        self._security_settings = settings.security
+        options = settings.options
+        with ExitStack() as cleanup:
+            self.directory = directory
+            cleanup.callback(directory.close)
+            source = _source_of_addresses(settings, source)
+            load = partial(self._load_node, settings, security, join, codec, shared)
+            repairer = Repairer(directory, settings, security, repair_source or source)
+            cleanup.push(_load_or_repair(load, repairer))
+            self.security = security
+            self.cluster = ClusterAdmin(self.node, security)
+            self._codec = codec
+            self._request_handlers: list[RequestHandler] = []
+            remove_unsent_backups(directory.path)
+            self._attached: AttachedProcesses | None = None
+            self._connected = ConnectedProcesses(self.node, self.cluster)
+            transport = self.node.engine.transport
+            if isinstance(transport, TcpTransport):
+                self._serve(transport.clients)
+            if settings.archive is not None:
+                note_archive(directory.path, settings.archive)
+            self._add_helpers(settings, source)
+            self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
+            cleanup.pop_all()
+        self._stuck_after = watchdog.stuck_after(options)
+        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._thread.sample(), clock())
+        self._prepare()
+        try:
+            if not workers_will_be_forked():
+                self._start()
+        except BaseException:
+            self.close()
+            raise
+
+    def _add_helpers(self, settings: NodeSettings, source: Source | None) -> None:
+        """Add the threads that run as long as the node does."""
+        if self.parts.archiving is not None:
+            self._helpers.append(self.parts.archiving)
+        security = self.security
+        if security is None:
+            return
+        self._helpers += supersede_notifiers(self.node, security, self.node.store.member.recovered)
+        if source is not None:
+            guard = _founding_guard(self.directory, settings)
+            self._helpers.append(Discovery(self.node, security, source, settings.voter, settings.voter_count, guard))
+        if security.tls is not None:
+            renew = partial(_renew_certificates, self.address, security)
+            self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
+
+    @override
+    def _watch(self) -> None:
+        """Also report a node whose thread is stuck."""
+        if self._is_of_parent:  # with gevent, this thread continues in a forked child
+            return
+        super()._watch()
+        self.node.stuck = self._watchdog.check(self._thread.turns, clock())
+        if self._is_released:
+            self.node.stuck = None
+
+    @override
+    def _periodic_check(self) -> None:
+        """Raise `StorageError` if another process uses the directory, or `FilesLostError` when its files are lost."""
+        self.directory.lock.check()
+        self._path_listener.listen()
+        if self.node.read_only is None:
+            self.node.store.file.check_files()
+
+    def _check_for_newcomer(self) -> None:
+        """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
+        is about to exit, so it lets the newcomer in."""
+        if self._node_process is None or self.users():
+            self.node.store.file.check_files()
+
+    def _load_node(
+        self, settings: NodeSettings, security: Security | None, join: Joiner | None, codec: Codec, shared: bool
+    ) -> ExitStack:
+        """Read and check the node's files. Returns what to undo if the node can't be opened after all."""
+        directory = self.directory
+        options = settings.options
+        with ExitStack() as cleanup:
+            cleanup.callback(self._helpers.clear)
+            # Without a network or attached processes, nobody needs old log entries.
+            serves_programs = security is not None or shared
+            log_retain = options.log_retain if serves_programs else 0
+            _claim_file(directory, cleanup)
+            has_just_joined = _create_if_empty(directory, settings, join, cleanup)
+            store = _connect_store(directory, options.durability, log_retain, cleanup)
+            if join is None:
+                take_correction(store, settings.address, settings.founders)
+            elif not has_just_joined:
+                has_just_joined = join_instead(store, settings.listen, join)
+            _check_owner(store, directory.path, settings, security)
+            if join is not None and not has_just_joined:
+                self._check_joined(store, join)
+            self.address = store.member.identity.address
+            self.path = directory.path
+            self.parts = NodeParts(
+                store,
+                _member_settings(settings, codec, serves_programs),
+                self._environment(store, settings, security, cleanup),
+                new_uploader=None if settings.archive is None else partial(self._new_uploader, settings),
+            )
+            cleanup.callback(self.parts.stop)
+            self.node = self.parts.node
+            self.copy = self.parts.node
+            self.backups = self.parts.backups
+            self._check_founders(settings.founders)
+            if self.address == NO_NETWORK and not settings.provisional:
+                self.node.note_limits()
+            self.parts.recover()
+            return cleanup.pop_all()
+
+    def _environment(
+        self, store: Store, settings: NodeSettings, security: Security | None, cleanup: ExitStack
+    ) -> Environment:
+        """Return the real clocks, threads and network."""
+        without_network = Environment(
+            directory=self.directory.path,
+            clock=clock,
+            wall_clock=DictCopy.wall_clock,
+            rng=random.Random(),
+            transport=NoTransport,
+            new_background=lambda name: Workers(f"{OWN_THREADS}{name}", 1),
+            wake=self._wake,
+            free_bytes=lambda directory: shutil.disk_usage(directory).free,
+            boot_id=boot_id(),
+            memory=memory_limit(),
+        )
+        if security is None:
+            return without_network
+        self._status_calls = StatusCalls(security, Timeouts.of(settings.options).handshake)
+        return replace(
+            without_network,
+            transport=_network(store, settings, security, self, cleanup),
+            node_id_at=partial(_node_id_at, security),
+            status_at=self._status_calls.begin,
+        )
+
+    def _check_joined(self, store: Store, join: Joiner) -> None:
+        """Check that `join=` names the cluster of a node that is a member already. If nobody answers, a helper thread
+        keeps trying."""
+        member = store.member
+        cluster_ids = {member.identity.cluster_id, *old_clusters(member.recovered)}
+        if member.members.index or store.log.last_index:
+            addresses = _member_addresses(store)
+        else:
+            addresses = {member.identity.address}  # the other founders may be in another cluster
+        if not join.check_joined(self.directory.path, cluster_ids, addresses):
+            self._helpers.append(JoinCheck(join, self.directory.path, cluster_ids))
+
+    def _check_founders(self, founders: list[str]) -> None:
+        """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because the members may have
+        changed since the cluster was founded. But if this node founded its cluster alone, the peers can't be members.
+        In that case, this raises `ValueError`."""
+        members = self.node.engine.state.members
+        if len(founders) == 1 or {members.named(founder) for founder in founders} == members.all:
+            return
+        if self.node.is_founder_alone:
+            raise founded_alone(self.path, self.address)
+        logger.warning(
+            "%s: peers= differs from the members stored in %s, so it is ignored. The members are %s",
+            self.address, self.path, ", ".join(sorted(members.all)),
+        )  # fmt: skip
+
+    @override
+    def close(self, *, farewell: bool = True) -> None:
+        """If the node is stuck, this logs an error and returns. The node then stops when it can."""
+        if not self._is_of_parent:
+            self.node.engine.handover.decline()
+            super().close(farewell=farewell)
+
+    @override
+    def _can_wait(self) -> bool:
+        """A signal handler that has interrupted a backup can't wait either, because the node waits for the backup."""
+        return super()._can_wait() and not self.backups.reads_here()
+
+    @override
+    def _revoke(self, seconds: float) -> None:
+        super()._revoke(seconds)
+        if self._attached is not None:
+            self._attached.await_ended_leases(seconds)
+
+    def _new_uploader(self, settings: NodeSettings, parts: NodeParts) -> Uploader:
+        assert settings.archive is not None
+        advice = restore_advice(settings.archive, self.path, settings.address)
+        origin = NodeOrigin(parts.node, parts.history, parts.backups, self.path, advice)
+        return Uploader(place_at(settings.archive), origin, parts.node.engine.state.options)
+
+    @override
+    def _hand_over(self) -> None:
+        """Upload the last changes. With `discover`, keep running until leadership and this node's vote have moved, if
+        they can."""
+        if self.parts.archiving is not None:
+            self.parts.archiving.finish()
+        node = self.node
+        deadline = clock() + HAND_OVER_WITHIN
+        if node.engine.state.members.autopilot is None:
+            return
+        with suppress(ReplidictError):  # the node has stopped
+            while node.read_only is None and node.stuck is None:
+                call = node.call(node.engine.autopilot.prepare_to_stop)
+                if call.wait(max(deadline - clock(), 0.0)) and call.result():
+                    return
+                if clock() >= deadline:
+                    logger.warning("%s: could not hand over its vote within %g s", self.address, HAND_OVER_WITHIN)
+                    return
+                time.sleep(RETRY_PAUSE)
+
+    @override
+    def _await_stop(self) -> bool:
+        while not self._thread.join(STUCK_POLL):
+            if (stuck := self.node.stuck) is not None:
+                self._leave_behind(stuck)
+                return False
+        return True
+
+    @override
+    def _after_stop(self, has_stopped: bool) -> None:
+        if not has_stopped:
+            return
+        self.parts.join(self._stuck_after)
+        for part in (*self._helpers, *self._request_handlers, self._attached, self._connected, self._status_calls):
+            if part is not None:
+                part.join()
+
+    def _leave_behind(self, stuck: watchdog.Stuck) -> None:
+        """Stop waiting for a node that is stuck, and make further calls fail."""
+        self._close_later()
+        if self.node.failure is None:
+            closed = ClosedError("this ReplicatedDict is closed")
+            self.node.proposals.refuse(closed)
+            self.node.fail_calls(closed)
+        logger.error(
+            "%s: this node could not be closed, because it has been stuck on its %s for %.0f s. Everything that it "
+            "acknowledged is on disk. %s stays locked until the node runs again, or this process ends",
+            self.address, stuck.on, stuck.seconds, self.path,
+        )  # fmt: skip
+
+    def share(self, node_process: NodeProcessState | None = None) -> None:
+        """Let other processes of the same user on this machine attach. `node_process` is given only in a process
+        dedicated to running the node.
+
+        Raises `ReplidictError` if the socket can't be opened. If the node has stopped, raises the error that stopped
+        it.
+        """
+        self._node_process = node_process
+        clients = LocalClients(self.node, self._serve)
+        self._attached = self.node.call(
+            lambda: AttachedProcesses(
+                self.node, self.path, self.cluster, self.backups, self._security_settings, node_process, clients
+            )
+        ).result()
+
+    def users(self) -> list[int | None]:
+        """See `AttachedProcesses.users`."""
+        return [] if self._attached is None else self._attached.users()
+
+    def _serve(self, clients: Clients) -> None:
+        """Begin to handle the requests of these clients."""
+        handler = RequestHandler(self.node, clients, self.cluster, self.backups, self._codec, self.path, self.status)
+        self._request_handlers.append(handler)
+
+    @override
+    def on_process(self, connection: ProcessConnection) -> None:
+        self._connected.add(connection)
+
+    @override
+    def most_processes(self) -> int:
+        return CONNECTED_MAX
+
+    @override
+    def verifier_of(self, token_id: str) -> bytes | None:
+        return self.node.verifier_of(token_id)
+
+    @override
+    def fresh_as_of(self) -> float:
+        return self.node.engine.read_index.fresh_as_of
+
+    @override
+    def cluster_identity(self) -> str:
+        return cluster_identity(self.node)
+
+    def status(self) -> Status:
+        """Return the node's status, including the attached processes, and the backlog of all its programs."""
+        status = self.node.status() if self._attached is None else self._attached.status()
+        queued = self._connected.queued_writes + (0 if self._attached is None else self._attached.queued_writes)
+        return replace(status, queued_writes=status.queued_writes + queued) if queued else status
+
+    @override
+    def _ending(self, error: ReplidictError) -> None:
+        self.node.fail_calls(error)
+        if self._attached is not None:
+            self._attached.close(error)
+        self._connected.close(error)
+        super()._ending(error)
+        if self._status_calls is not None:
+            self._status_calls.stop()
+        for handler in self._request_handlers:
+            handler.close()
+        self.backups.end(error)
+        self.parts.stop()
+
+    @override
+    def _release(self) -> None:
+        self.node.stuck = None
+        self._path_listener.close()
+        _files.discard(self.directory.file)
+        self.directory.close()
+
+    @override
+    def after_fork(self) -> None:
+        """Release what the child has inherited (rule 2)."""
+        super().after_fork()
+        self._is_of_parent = True
+        self._closing = True
+        self.node.abandon(
+            ClosedError(
+                "this ReplicatedDict belongs to the parent process: open it with share=True there, and the children "
+                "can use it, too"
+            )
+        )
+        self.parts.stop()
+        _of_parents.append(self.node)
+
+
+def _source_of_addresses(settings: NodeSettings, function: Source | None) -> Source | None:
+    """Return where `discover=` gets its addresses: from the list in the settings, or else the program's function."""
+    listed = settings.discover
+    if listed is None or (not listed and function is not None):
+        return function
+    return listed.copy
+
+
+def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool) -> MemberSettings:
+    discovers = settings.discover is not None
+    return MemberSettings(
+        options=settings.options,
+        codec=codec,
+        serves_programs=serves_programs,
+        given_peers=settings.founders,
+        leader_priority=settings.leader_priority,
+        voter_count=settings.voter_count if discovers else None,
+        voter=settings.voter or not discovers,
+        zone=settings.zone or "",
+    )
+
+
+def _founding_guard(directory: Directory, settings: NodeSettings) -> FoundingGuard | None:
+    """Return what keeps a node with `archive=` from founding an empty cluster beside its archive."""
+    if settings.archive is None:
+        return None
+    advice = restore_advice(settings.archive, directory.path, settings.address)
+    return FoundingGuard(place_at(settings.archive), advice)
+
+
+def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitStack:
+    """Load a node. If its files are damaged, load its successor instead."""
+    repairer.resume()
+    try:
+        return load()
+    except DamagedStorageError as damage:
+        finding = damage.finding  # the traceback would keep a half-loaded dict in memory
+    repairer.repair(finding)
+    return load()
+
+
+def _claim_file(directory: Directory, cleanup: ExitStack) -> None:
+    """Record that this process uses the database. Raises `StorageError` if its parent did when it forked (rule 2)."""
+    if _inode(directory.file) in _files_of_parents:
+        raise StorageError(
+            f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
+            "allow it to open that again: use share=True in both, or start this process in another way"
+        )
+    _files.add(directory.file)
+    cleanup.callback(_files.discard, directory.file)
+
+
+def _create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner | None, cleanup: ExitStack) -> bool:
+    """Create the database, unless the directory has one. Returns whether the node has joined a cluster to do so."""
+    address = settings.address
+    if join is not None:
+        return directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
+    if settings.discover is not None and directory.joining.exists():
+        directory.create_database(address, partial(_resume_joining, directory, settings))
+        return False
+    has_founded = directory.create_database(address, partial(_found, directory, settings))
+    if has_founded:  # nobody knows of this node yet, so it leaves no files if it can't be opened
+        cleanup.callback(directory.file.unlink)
+        cleanup.callback(wal_of(directory.file).unlink, missing_ok=True)
+        cleanup.callback(directory.mark.unlink, missing_ok=True)
+    return False
+
+
+def _member_addresses(store: Store) -> set[str]:
+    members = store.member.members
+    return {without_id(name) for name in (*members.voters, *members.learners)}
+
+
+def _check_owner(store: Store, path: Path, settings: NodeSettings, security: Security | None) -> None:
+    """Check that the database belongs to this node, and that the node is still a member. A node with `discover=` may
+    have a new address, and is then moved there."""
+    member = store.member
+    stored_address = member.identity.address
+    has_moved = named_among([stored_address], settings.address) != stored_address
+    can_move = settings.discover is not None and NO_NETWORK not in (stored_address, settings.address)
+    if has_moved and not can_move:
+        is_alone = _member_addresses(store) == {stored_address}
+        raise another_address(path, stored_address, settings.address, is_alone)
+    if member.promises is not None and settings.discover is None:
+        raise ValueError(
+            f"{path} is that of a node with discover= that is not a member yet, and other nodes may "
+            "count on its promises: give discover= again, or give this node an empty directory"
+        )
+    if member.members.excludes(member.identity):
+        raise removed(stored_address)
+    if has_moved and security is not None:
+        _move(store, path, settings, security)
+
+
+def _connect_store(
+    directory: Directory, durability: Literal["fsync", "process"], log_retain: int, cleanup: ExitStack
+) -> Store:
+    """Open an existing database. After a crash, its rows are checked before the write-ahead log is copied into it, so
+    that damaged files stay as they were found. Raises `StorageError`."""
+    try:
+        tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
+    except OSError as error:
+        raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
+    file = directory.file.absolute()
+    checked: dict[sqlite3.Connection, Store] = {}  # `connect` reconnects if it converts the file of an old release
+
+    def check_rows(db: sqlite3.Connection) -> None:
+        mark = read_mark(directory.path) if durability == "fsync" else None
+        checked[db] = Store(db, sqlite_uri(file), log_retain=log_retain, mark=mark)
+        checked[db].preload()
+
+    connection = connect(file, durability, check_rows)
+    cleanup.callback(connection.close)
+    wal = connection.wal
+    assert wal is not None
+    try:
+        open_files = OpenFiles(file)
+    except OSError as error:
+        raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
+    store = checked.get(connection) or Store(connection, sqlite_uri(file), log_retain=log_retain, mark=wal.mark)
+    store.attach(file, wal, open_files)
+    return store
+
+
+def _move(store: Store, path: Path, settings: NodeSettings, security: Security) -> None:
+    """Give the node in `store` the address in `settings`. Raises `ValueError` if its cluster doesn't allow that, and
+    `StorageError` if the same node is still running at its old address."""
+    old = store.member.identity.address
+    address = settings.address
+    if not store.member.may_move:
+        raise ValueError(
+            f"{path} belongs to the node {old}, which can't move to {address} yet: all members must first run with "
+            f"discover= and reach feature level {MOVING_LEVEL}. Keep this directory, and open it at {old} until then. "
+            "If that address is gone for good, see `replidict recover --help`, or replace this node with a new one"
+        )
+    for sock in listening(address, settings.listen):  # fail before the directory belongs to this address
+        sock.close()
+    try:
+        with Client(old, security=security, timeout=Timeouts.of(settings.options).handshake, any_name=True) as client:
+            is_running = client.node_id == store.member.identity.node_id
+    except ReplidictError:
+        is_running = False
+    if is_running:
+        raise refused_copy(path, f"another process is already running as {old}, with the same node id. {COPY_ADVICE}")
+    store.member.move(address)
+    logger.info("%s: this node has moved here from %s", address, old)
+
+
+_PEERS_MAY_HAVE_FOUNDED = (
+    "Nodes that were already started with peers= may have founded a second cluster without this data: stop them, save "
+    "what was written there, and empty their directories first"
+)
+
+
+def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
+    """Return the error for a directory that is opened with `address` but belongs to the node `owner`. `alone` means
+    that the owner has no peers."""
+    if owner == NO_NETWORK:
+        return ValueError(
+            f"{path} belongs to the node {owner}, not to {address}: its dict was created without an address. To keep "
+            "its data and make it the first node of a cluster, run the following command. Then open it with that "
+            f"address and without peers=, and start each other node with join={address}. {_PEERS_MAY_HAVE_FOUNDED}. "
+            f"The command is: replidict recover {path} --address {address}"
+        )
+    text = (
+        f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node "
+        "another directory"
+    )
+    if address != NO_NETWORK and alone:
+        text += f", or move it to the new one: replidict recover {path} --address {address}"
+    elif NO_NETWORK not in (owner, address):
+        text += ". Only a node with discover= can take its directory to a new address"
+    return ValueError(text)
+
+
+def founded_alone(path: Path, address: str) -> ValueError:
+    """Return the error for a node that founded its cluster alone and is opened with `peers=`."""
+    return ValueError(
+        f"{path}: {address} founded a cluster alone, and the peers= are not in it, so they would never see what is "
+        "written here. Giving this node an empty directory would form a cluster with them, but without its data. To "
+        f"keep its data, leave out peers= here, and start each peer with join={address}. {_PEERS_MAY_HAVE_FOUNDED}"
+    )
+
+
+def locked(path: str | os.PathLike[str]) -> Directory:
+    """Lock the directory of a node. Raises `StorageError` if it can't be locked.
+
+    Another node of this process may still hold the lock, because its dict was closed in a thread that could not wait
+    for the node to stop. In that case, this waits until that node has stopped.
+    """
+    try:
+        return Directory(path)
+    except InUseError:
+        nodes = [runner for runner in open_runners() if isinstance(runner, NodeRunner)]
+        ending = [runner for runner in nodes if runner.closes_later and runner.path == absolute(path)]
+        if not ending:
+            raise
+    for runner in ending:
+        runner.close()
+    return Directory(path)
+
+
+_of_parents: list[RaftNode] = []  # kept forever: a forked child must not even close its parent's SQLite connection
+
+
+_files: set[Path] = set()
+"""The databases that this process has open or is opening."""
+
+_files_of_parents: set[tuple[int, int] | None] = set()
+
+
+def _inode(file: Path) -> tuple[int, int] | None:
+    """Return a file's device and inode, or None if it doesn't exist. SQLite identifies files by this pair."""
+    try:
+        found = file.stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino
+
+
+def _after_fork_in_child() -> None:
+    _files_of_parents.update(map(_inode, _files))
+    _files_of_parents.discard(None)
+    _files.clear()
+
+
+in_forked_child(_after_fork_in_child)
+
+
+def _network(
+    store: Store, settings: NodeSettings, security: Security, programs: ProgramListener, cleanup: ExitStack
+) -> MakeTransport:
+    """Return the factory that the engine calls to create the node's transport."""
+    options = settings.options
+    identity = store.member.identity
+    old = frozenset(old_clusters(store.member.recovered))
+
+    def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
+        made = TcpTransport(
+            engine,
+            node,
+            others,
+            poller=engine.poller,
+            identity=NodeIdentity(
+                identity.cluster_id,
+                identity.node_id,
+                identity.address,
+                options.lease_reads,
+                new_process_id(),
+                old_clusters=old,
+            ),
+            listen=settings.listen,
+            security=security,
+            clock=clock,
+            max_frame_bytes=options.max_frame_bytes,
+            timeouts=Timeouts.of(options),
+            programs=programs,
+        )
+        cleanup.callback(made.destroy)
+        return made
+
+    return transport
+
+
+def _admit(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
+    for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
+        sock.close()
+    return join.join_cluster(directory.new_identity())
+
+
+def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialState:
+    """Continue an interrupted `join=` with `discover=`. The node may have been admitted, so it must never found."""
+    for sock in listening(settings.address, settings.listen):  # fail before the directory belongs to this address
+        sock.close()
+    return without_cluster(directory.new_identity(), Promises(joining="unknown"))
+
+
+def _found(directory: Directory, settings: NodeSettings) -> InitialState:
+    if settings.discover is not None:
+        return without_cluster(uuid.uuid4().hex, Promises())
+    if directory.joining.exists():
+        raise ValueError(
+            f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
+            "give join= again, or, to found a cluster instead, an empty directory"
+        )
+    if len(settings.founders) == 1 and (guard := _founding_guard(directory, settings)) is not None:
+        guard.check(directory.path, settings.timeout)
+    return founded_by(settings.founders)

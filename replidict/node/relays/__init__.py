@@ -1,0 +1,1 @@
+"""Lets a node use its programs' code: their codec, and their `discover=` function."""

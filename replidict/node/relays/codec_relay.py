@@ -1,0 +1,52 @@
+"""Lets a node process use the codec of its programs, for the values that its network clients read and write.
+
+A thread of each program with a custom codec converts values between that codec and the built-in one (see `relay`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from replidict.errors import EncodingError, StorageError
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.messages import copy_messages as msg
+from replidict.node.relays.relay import Relay
+from replidict.runtime.threads import in_node_thread
+
+CONVERT_TIMEOUT = 5.0
+"""How long the node process waits for a program that offers its codec, and for that program's answer, in seconds."""
+
+
+class RelayedCodec(Relay):
+    """The codec of a node process, which asks one of its programs. Thread-safe."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_fully_labelled: Callable[[], bool] = bool
+        """Asks the node's copy of the dict (see `custom_codec`)."""
+
+    def encode(self, value: Any, /) -> bytes:
+        """Return the labelled bytes of the programs' codec."""
+        return self._convert(msg.Convert(DEFAULT_CODEC.encode(value), to_stored=True))
+
+    def decode(self, data: bytes, /) -> Any:
+        """Return the value that the programs' codec decodes."""
+        if in_node_thread():  # only log entries of release 0.1.0 need the codec there
+            raise StorageError(
+                "the process that runs this node does not have the codec= of its programs. Open the directory once "
+                "with share=False and that codec"
+            )
+        return DEFAULT_CODEC.decode(self._convert(msg.Convert(data, False, self.is_fully_labelled())))
+
+    def _convert(self, request: msg.Convert) -> bytes:
+        body = self.ask(msg.encode(request), CONVERT_TIMEOUT, CONVERT_TIMEOUT)
+        if body is None:
+            raise EncodingError(
+                f"it needs the codec= of a program that shares this node, and none has answered within "
+                f"{CONVERT_TIMEOUT:g} s"
+            )
+        answer = msg.decode_converted(body)
+        if answer.error:
+            raise EncodingError(answer.error)
+        return answer.data

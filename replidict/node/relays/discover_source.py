@@ -1,0 +1,148 @@
+"""Turns `discover=` into addresses: calls the program's function, perhaps from a node process, and resolves names."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from math import inf
+from traceback import format_exception_only
+
+from typing_extensions import override
+
+from replidict.calls.arguments import discover_entries
+from replidict.errors import ReplidictError, printable
+from replidict.messages import copy_messages as msg
+from replidict.messages.discovery_messages import ADDRESSES_MAX
+from replidict.node.relays.relay import Relay
+from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
+from replidict.security import checked_address, is_loopback, split_address
+from replidict.transport import unix
+from replidict.transport.sockets import look_up
+
+PROGRAM_WAIT = 2.0
+"""How long a node process waits for a program that offers its function, in seconds."""
+
+CALL_TIMEOUT = 60.0
+"""How long a node process waits for the function's result, in seconds."""
+
+LOOKUP_TIMEOUT = 5.0  # after this many seconds, a round goes on without the lookup
+STOP_POLL = 0.05  # how often a wait checks whether the node has stopped, in seconds
+
+REPEAT_LOOKUP_AFTER = 20.0, 600.0
+"""After how many seconds another lookup begins beside one that hangs. Each leaves a thread behind, so the time doubles
+while none returns, up to the second number."""
+
+Source = Callable[[], Iterable[str]]
+"""Returns the addresses of `discover=`, whose names are not resolved yet."""
+
+Listed = tuple[list[str], str]
+"""Addresses, and why some are missing, or an empty string."""
+
+
+class DiscoverError(ReplidictError):
+    """The function that a program was given as `discover=` has failed, or some of its entries are not `usable`."""
+
+    def __init__(self, why: str, usable: Iterable[str] = ()) -> None:
+        super().__init__(why)
+        self.usable = list(usable)
+
+
+class Lookups:
+    """Runs lookups in threads of their own, because they may never return. Only one thread may use this."""
+
+    def __init__(self, look_up: Callable[[], Listed]) -> None:
+        self._look_up = look_up
+        self._calls: list[CallInThread[Listed]] = []  # those begun since the last result, oldest first
+        self._repeat_at = -inf
+
+    def result(self, check: Callable[[], None] = lambda: None) -> Listed:
+        """Return the result of a lookup, without waiting longer than `LOOKUP_TIMEOUT`. A lookup that takes longer goes
+        on, and a later call gets its result. `check` is called regularly, and can end the wait with an exception."""
+        if not self._calls or clock() >= self._repeat_at:
+            first, longest = REPEAT_LOOKUP_AFTER
+            self._repeat_at = clock() + min(first * 2 ** min(len(self._calls), 30), longest)
+            self._calls.append(CallInThread(self._look_up, f"{OWN_THREADS}discover"))
+        deadline = clock() + LOOKUP_TIMEOUT
+        while (call := next((each for each in reversed(self._calls) if each.done()), None)) is None:
+            check()
+            if clock() >= deadline:
+                return [], f"its lookup has not returned within {LOOKUP_TIMEOUT:g} s"
+            self._calls[-1].wait(STOP_POLL)
+        self._calls = []
+        call.join(STOP_POLL)
+        return call.result()
+
+    def join(self) -> None:
+        """Give the last lookup a moment to end."""
+        if self._calls:
+            self._calls[-1].join(STOP_POLL)
+
+
+def call_source(source: Source) -> Listed:
+    """Call the program's function, and return its valid entries in normalized form."""
+    try:
+        entries = discover_entries(source())
+    except DiscoverError as error:
+        return error.usable, str(error)
+    except BaseException as error:  # noqa: BLE001 -- including SystemExit, which must not end a thread of this package
+        return [], f"its function has failed: {printable(''.join(format_exception_only(error)).strip())}"
+    valid = set[str]()
+    problem = ""
+    for entry in entries:
+        try:
+            valid.add(checked_address(entry, "discover"))
+        except ValueError as error:
+            problem = problem or f"its function has returned a bad entry: {printable(str(error))}"
+    return sorted(valid), problem
+
+
+def resolve(source: Source, own: str) -> Listed:
+    """Return the addresses that `discover=` stands for. Blocks."""
+    names, problem = call_source(source)
+    found = set[str]()
+    for name in sorted(set(names) - {own}):
+        host, port = split_address(name)
+        if is_loopback(host):  # `localhost` is one machine, although it has two IP addresses
+            found.add(name)
+            continue
+        try:
+            found.update(_address(target[0], port) for _, target in look_up(host, port))
+        except (ReplidictError, ValueError) as error:
+            problem = problem or str(error)
+    if len(found) > ADDRESSES_MAX:
+        return [], f"it stands for {len(found)} addresses, and {ADDRESSES_MAX} is the maximum"
+    return sorted(found - {own}), problem
+
+
+def _address(ip: str, port: int) -> str:
+    return checked_address(f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}", "discover")
+
+
+class RelayedSource(Relay):
+    """The `Source` of a node process, which has one of its programs call the function."""
+
+    def __call__(self) -> list[str]:
+        """Return the function's result. Raises `DiscoverError`."""
+        body = self.ask(msg.encode(msg.OfferDiscover()), PROGRAM_WAIT, CALL_TIMEOUT)
+        if body is None:
+            raise DiscoverError("it is a function, and no program that was given it is attached to this node")
+        answer = msg.decode_discovered(body)
+        if answer.error:
+            raise DiscoverError(answer.error, answer.addresses)
+        return answer.addresses
+
+
+class StarterSource(RelayedSource):
+    """Asks the program that is starting the node process, because none can attach until a repair has been admitted."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        """`channel` is the socket on which that program waits for the node to open."""
+        super().__init__()
+        self._channel = channel
+
+    @override
+    def ask(self, request: bytes, wait: float, timeout: float) -> bytes | None:
+        with suppress(OSError), self._channel.dup() as sock:  # raised if the program no longer waits
+            return unix.ask(sock, request, timeout) or None
+        return None

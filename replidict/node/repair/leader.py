@@ -1,0 +1,179 @@
+"""The leader's side of a repair: it replaces a damaged member by two ordinary changes of the members.
+
+The damaged node repeats its question until it is admitted. Each time, the leader takes the next step if it can.
+
+Rules:
+
+1. The leader must have the damaged node's data: it has the same origin, lists that node's id, and has committed what
+   that node had applied. The cluster id proves nothing, because two wiped founders make an empty cluster that has it.
+   Neither does an index without its term id, because a majority that was rolled back uses the same indexes again.
+2. A majority without the damaged member must have answered the leader since the node first asked. A lease doesn't
+   count, because it may rest on that member's last answer.
+3. The old node must not be running, and the leader's own call to the address must reach its successor. Otherwise a
+   damaged copy of a directory could expel the healthy original.
+4. The member is looked up by its node id in the step that removes it, so a late question can't remove the successor.
+   The removal is never forced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from replidict.errors import ReplidictError
+from replidict.messages.client_messages import RepairQuestion, RepairVerdict
+from replidict.messages.peer_messages import AddMember, RemoveMember
+from replidict.raft.discovery.autopilot import CALL_VALID, NodeIdAt
+from replidict.raft.engine import Engine
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Call
+from replidict.storage.high_water_mark import fingerprint
+from replidict.version import Release
+
+logger = Logger(__name__)
+
+
+@dataclass(frozen=True)
+class _Inquiry:
+    """What the leader has begun in order to check rules 2 and 3."""
+
+    term: int
+    began: float
+    round: int
+    """The last round of heartbeats before the question."""
+    call: Call[str]
+
+
+class RepairCoordinator:
+    """Answers the questions of damaged nodes. Only the node's thread may use it."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        node_id_at: NodeIdAt | None,
+        origin: Callable[[], str],
+        too_old: Callable[[str, Release], str | None],
+    ) -> None:
+        """`origin` returns `DictCopy.origin`. `too_old` returns why a node of some release can't be a member."""
+        self._engine = engine
+        self._state = engine.state
+        self._node_id_at = node_id_at
+        self._origin = origin
+        self._too_old = too_old
+        self._inquiries: dict[tuple[str, str], _Inquiry] = {}  # by the successor's id and address
+
+    def answer(self, question: RepairQuestion) -> RepairVerdict:
+        """Take the next step of a repair, and say how far it has come."""
+        state = self._state
+        if question.cluster_id != state.store.member.identity.cluster_id:
+            return RepairVerdict("elsewhere", "it is not a member of this node's cluster")
+        if not state.is_leader:
+            leader = state.leader and state.address_of(state.leader)
+            return RepairVerdict("elsewhere", f"it follows {leader}" if leader else "it has no leader", leader)
+        if state.log.term_at(state.last_applied) != state.term:
+            return RepairVerdict("later", "it has only just been elected")
+        name = self._name_of(question.old_id)
+        if why := self._lacks_data(question, name) or self._too_old(question.address, Release(*question.release)):
+            return RepairVerdict("elsewhere", why)
+        if question.new_id in state.committed_members.node_ids.values():
+            return self._admit(question)
+        if (why := self._obstacle(question, name)) is not None:
+            return RepairVerdict("later", why)
+        if not question.has_moved_files:
+            return RepairVerdict(
+                "approved", voter=self._may_vote(question.old_id), used_bytes=state.store.file.used_bytes()
+            )
+        if name is not None:
+            return self._change(RemoveMember(name))
+        return self._change(AddMember(question.address, question.voter, question.new_id, question.voter_count))
+
+    def _name_of(self, node_id: str) -> str | None:
+        """Return the name of the member with this id, even if it was forgotten (rule 4)."""
+        members = self._state.members
+        pins = self._state.store.member.pins.node_ids
+        known = {name: pins.get(name) for name in sorted(members.all)} | members.identities
+        return next((name for name, each in known.items() if each == node_id), None)
+
+    def _lacks_data(self, question: RepairQuestion, name: str | None) -> str | None:
+        """Return why this leader's data can't replace that of the damaged node, or None (rule 1)."""
+        if question.origin != self._origin():
+            return "it leads a cluster that was founded anew, so this directory may have the only copy of the data"
+        if not self._has_committed(question.applied, question.applied_term):
+            return "it lacks writes that this node had, so this directory may have the only copy of them"
+        if name is None and not question.has_moved_files:
+            return "it leads, but doesn't list this node, which was probably removed from the cluster"
+        return None
+
+    def _has_committed(self, index: int, term: int) -> bool:
+        """Whether this entry is committed here. If either side doesn't know its term id, only the index counts."""
+        own_term = fingerprint(self._engine.machine.term_ids.at(index))
+        return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
+
+    def _admit(self, question: RepairQuestion) -> RepairVerdict:
+        if self._name_of(question.new_id) in self._state.members.voters:
+            return RepairVerdict("elsewhere", "the repaired node has run before, so this directory is an older copy")
+        return RepairVerdict("admitted", members=self._engine.members_are())
+
+    def _obstacle(self, question: RepairQuestion, name: str | None) -> str | None:
+        """Return what rules 2 and 3 are waiting for, or None. That is an empty string while a call is under way."""
+        if name is not None and self._is_running(name):
+            return "it is still in touch with a node that has this directory's id, so this directory may be a copy"
+        inquiry = self._inquiry(question)
+        if not inquiry.call.done():
+            return ""
+        if (why := self._callback_failure(question, inquiry)) is not None:
+            del self._inquiries[question.new_id, question.address]
+            return why
+        return None if self._is_confirmed(inquiry, name) else "it has no majority without this node"
+
+    def _is_running(self, name: str) -> bool:
+        state = self._state
+        return name == state.address or any(
+            peer.connected if peer.address == name else peer.report is not None and name in peer.report.links
+            for peer in state.peers.values()
+        )
+
+    def _inquiry(self, question: RepairQuestion) -> _Inquiry:
+        """Return the recent inquiry for this node, or begin one."""
+        state = self._state
+        now = self._state.clock()
+        since = now - CALL_VALID - state.options.election_timeout
+        self._inquiries = {
+            key: each for key, each in self._inquiries.items() if each.term == state.term and each.began > since
+        }
+        key = question.new_id, question.address
+        if key not in self._inquiries:
+            assert self._node_id_at is not None, "a node without a network has no other members"
+            last_round = self._engine.replication.rounds.number
+            self._inquiries[key] = _Inquiry(state.term, now, last_round, self._node_id_at(question.address))
+        return self._inquiries[key]
+
+    def _callback_failure(self, question: RepairQuestion, inquiry: _Inquiry) -> str | None:
+        try:
+            reached = inquiry.call.result()
+        except ReplidictError as error:
+            return f"it can't call this node back: {error}"
+        return None if reached == question.new_id else f"it reaches another node than this one at {question.address}"
+
+    def _is_confirmed(self, inquiry: _Inquiry, name: str | None) -> bool:
+        answered = self._engine.replication.rounds.answered
+        others = [peer.address for peer, last in answered.items() if last > inquiry.round and peer.address != name]
+        return self._state.members.is_majority([self._state.address, *others])
+
+    def _may_vote(self, node_id: str) -> bool:
+        members = self._state.members
+        if members.autopilot is not None and (forgotten := members.autopilot.find_forgotten(node_id)) is not None:
+            return not forgotten.reader
+        return self._name_of(node_id) not in members.readers
+
+    def _change(self, change: AddMember | RemoveMember) -> RepairVerdict:
+        """Begin a change if that is possible now. The next question finds out whether it was committed."""
+        state = self._state
+        address = state.address_of(change.address)
+        refusals: list[str] = []
+        self._engine.reconfiguration.ask(change, lambda verdict, why: refusals.append(why))
+        if refusals:
+            return RepairVerdict("later", state.with_addresses(refusals[0]))
+        if isinstance(change, RemoveMember):
+            logger.warning("%s: %s has damaged files, so it is removed and joins anew", state.own_address, address)
+        return RepairVerdict("later", "it is waiting for a majority to store the change of the members")

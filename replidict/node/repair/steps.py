@@ -1,0 +1,167 @@
+"""The steps of a damaged node, from finding the damage until the cluster has admitted its successor.
+
+This module has no clock, socket or thread. Its caller sends `Repair.question` to the members, and passes on the
+leader's answers. `node.repair.leader` is the other side.
+
+Rules:
+
+1. No file changes until a leader has approved, and there is room for another copy of the dict.
+2. The repair is on disk before a file is moved. So the next start continues it, and never takes the directory for that
+   of a founder. The note `joining` does the same for earlier releases.
+3. The node asks to be replaced only after its files were moved, so the old node can't run again.
+4. The successor has a new id, because it lacks the votes and entries of the old node. For the same reason, the repair
+   is closed before the successor first runs: if that loses its database, too, its id must not join again.
+5. A node is repaired at most once a day. A disk that keeps damaging files must not be trusted with a vote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from replidict.errors import StorageError, printable
+from replidict.messages.client_messages import RepairQuestion, RepairVerdict
+from replidict.node.repair.files import (
+    MEMBER,
+    NODE_FILES,
+    REPAIR,
+    REPAIR_LEVEL,
+    MemberFacts,
+    RepairRecord,
+    read_record,
+    set_aside,
+    unused_folder,
+    write_record,
+)
+from replidict.runtime.logging_thread import Logger
+from replidict.storage import schema
+from replidict.storage.atomic_files import remove, write_atomically
+from replidict.storage.damage import is_unreadable
+from replidict.storage.directory import FILE_NAME, JOINING, InitialState, identity_of
+from replidict.storage.disk_space import spare_reserve
+from replidict.storage.high_water_mark import read_mark
+from replidict.version import THIS
+
+logger = Logger(__name__)
+
+REST = 24 * 3600.0
+"""For how long after a repair another one is refused, in seconds (rule 5)."""
+
+
+class RepairRefusedError(StorageError):
+    """A repair can't begin or go on. The text is the end of a sentence, followed by what to do."""
+
+
+class Repair:
+    """The repair of one locked directory. Its methods raise `StorageError` if a file can't be used."""
+
+    def __init__(self, directory: Path, record: RepairRecord) -> None:
+        self.directory = directory
+        self.record = record
+
+    @classmethod
+    def begin(cls, directory: Path, finding: str, new_id: str, now: float) -> Repair:
+        """Prepare the repair of a damaged directory, without changing it. Raises `RepairRefusedError`."""
+        last = read_record(directory / REPAIR, RepairRecord)
+        if last is not None and last.stage == "admitted" and abs(now - last.at) < REST:
+            raise RepairRefusedError(
+                "it was already repaired less than a day ago. Its disk or memory is probably faulty: replace this "
+                "member with one on new hardware"
+            )
+        old = read_record(directory / MEMBER, MemberFacts)
+        if old is None:
+            raise RepairRefusedError(
+                f"the file `{MEMBER}` with its identity is missing or damaged. A node has that file only if its "
+                f"cluster has other members and feature level {REPAIR_LEVEL}"
+            )
+        try:
+            mark = read_mark(directory)
+        except OSError as error:
+            if not is_unreadable(error):
+                raise RepairRefusedError(f"its mark can't be read: {error}") from error
+            mark = None  # as if its checksums were wrong
+        applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
+        folder = unused_folder(directory, new_id)
+        return cls(directory, RepairRecord("asking", old, new_id, now, printable(finding, 1000), *applied, folder))
+
+    @classmethod
+    def resume(cls, directory: Path) -> Repair | None:
+        """Return the repair that an earlier process has left unfinished, if any. Call this before opening a node."""
+        record = read_record(directory / REPAIR, RepairRecord)
+        if record is None or record.stage == "admitted":
+            return None
+        repair = cls(directory, record)
+        if record.stage == "joining" and (directory / FILE_NAME).exists():
+            repair._close()
+            return None
+        found = identity_of(directory)
+        # An operator may have put another node here, for instance with `replidict recover`.
+        return repair if found is None or found.node_id == record.old.node_id else None
+
+    def question(self, address: str, voter_count: int) -> RepairQuestion:
+        """Return what to ask the leader next. The node must answer calls to `address` with its new id."""
+        if self.record.stage == "moving":
+            self._move_files()
+        record = self.record
+        return RepairQuestion(
+            cluster_id=record.old.cluster_id,
+            origin=record.old.origin,
+            old_id=record.old.node_id,
+            applied=record.applied,
+            applied_term=record.applied_term,
+            new_id=record.new_id,
+            address=address,
+            release=THIS,
+            has_moved_files=record.stage == "joining",
+            voter=record.voter,
+            voter_count=voter_count,
+        )
+
+    def on_verdict(self, verdict: RepairVerdict, create_database: Callable[[InitialState], object]) -> bool:
+        """Take the step that a verdict allows. Returns whether the successor can be opened now. Raises
+        `RepairRefusedError` if there is no room."""
+        record = self.record
+        if verdict.outcome == "approved" and record.stage == "asking":
+            self._check_room(verdict.used_bytes)
+            self._save(stage="moving", voter=verdict.voter)
+        elif (told := verdict.members) is not None and record.stage == "joining":
+            members = schema.Members(
+                told.index, told.voters, told.learners, told.node_ids, told.readers, told.autopilot
+            )
+            create_database(InitialState(record.old.cluster_id, record.new_id, members))
+            self._close()
+        return self.record.stage == "admitted"
+
+    def _check_room(self, used_bytes: int) -> None:
+        try:
+            spare_reserve(self.directory, 2 * used_bytes)  # once for the snapshot, and once for installing it
+        except OSError as error:
+            raise RepairRefusedError(
+                f"its disk has no room for another copy of the dict: {error.strerror}. Make room, and start it again"
+            ) from error
+
+    def _move_files(self) -> None:
+        record = self.record
+        folder = self.directory / record.folder
+        logger.warning(
+            "%s: %s. This node repairs itself: it moves its damaged files to %s, and gets the dict from the other "
+            "members. Check its disk",
+            record.old.address,
+            record.finding,
+            folder,
+        )
+        write_atomically(self.directory / JOINING, record.new_id)
+        for name in NODE_FILES:
+            set_aside(self.directory / name, folder)
+        self._save(stage="joining")
+
+    def _close(self) -> None:
+        remove(self.directory / JOINING)
+        self._save(stage="admitted")
+
+    def _save(self, **changes: object) -> None:
+        record = replace(self.record, **changes)
+        write_record(self.directory / REPAIR, record)
+        self.record = record

@@ -1,0 +1,1 @@
+"""Serves a node's clients: answers their requests, and feeds their copies."""

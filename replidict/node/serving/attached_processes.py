@@ -1,0 +1,412 @@
+"""The node's side of `share=True`: accepts the attached processes, and serves them as `copy_feed` describes.
+
+Rules:
+
+1. When a process disconnects, its leases end at once. The node can't tell which leases the process was granted: a batch
+   of its commands may still be in flight to the leader, or the answer may not have arrived. So the node ends every
+   lease that the process has asked for, except those that the process has confirmed as ended.
+2. Only processes of the same user may attach. On Windows, those may that can read the key in the directory.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections import deque
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from math import inf
+from operator import attrgetter
+from pathlib import Path
+from queue import SimpleQueue
+
+import msgspec
+from msgspec.structs import replace as replace_in
+from typing_extensions import override
+
+from replidict.errors import ClosedError, ReplidictError, printable
+from replidict.fsm import commands as cmd
+from replidict.messages import copy_messages as msg
+from replidict.node.admin import ClusterAdmin
+from replidict.node.backups import Backups
+from replidict.node.raft_node import RaftNode
+from replidict.node.relays.codec_relay import RelayedCodec
+from replidict.node.relays.relay import Relay
+from replidict.node.serving.copy_feed import CopyFeed, Subscriber
+from replidict.node.serving.local_clients import LocalClients
+from replidict.node.serving.log_feed import too_old
+from replidict.options import NO_NETWORK
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import user_id
+from replidict.runtime.poller import POLL_EVENT_TYPE
+from replidict.runtime.threads import Latch
+from replidict.status import Status
+from replidict.transport import loopback, unix
+from replidict.transport.framing import WireError
+from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
+from replidict.version import LEVEL, OLDEST, release_of
+
+logger = Logger(__name__)
+
+MOST = 512
+"""The maximum number of processes that may have the dict open, whether or not they use it."""
+
+LINES_MAX = 1000
+
+_OPENING = msg.Attach, msg.Leave, msg.GiveWay, msg.OfferCodec, msg.OfferDiscover, msg.BecomeClient
+
+
+class NodeProcessState(logging.Handler):
+    """State shared between `AttachedProcesses` and the main thread of a node process (see `node_process`). Also serves
+    as that process's logging handler."""
+
+    def __init__(self, settings: msg.NodeSettings, codec: RelayedCodec | None = None, source: Relay | None = None):
+        """`codec` and `source` relay the programs' `codec=` and `discover=`, if this process needs them."""
+        super().__init__()
+        self.settings = settings
+        self.codec = codec
+        self.source = source
+        self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
+        """Log lines of this process. The longest-attached program receives them and logs them."""
+        self.gone: SimpleQueue[tuple[msg.Leave | msg.GiveWay | None, socket.socket]] = SimpleQueue()
+        """Connections that the main thread takes over. Each comes with the attached process's last message, or None if
+        that process died. A connection is queued here if no other connection remains, or if it comes from a
+        `replidict serve` that wants to take over the node (`GiveWay`)."""
+
+    def take_over(self, message: msg.Leave | msg.GiveWay | None, sock: socket.socket) -> None:
+        """Pass a connection to the main thread (see `gone`). Called in the node's thread."""
+        self.gone.put((message, sock))
+
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        self.lines.append(msg.Logged(record.name, record.levelno, self.format(record)))
+
+
+class _Process(Subscriber):
+    """One process at the other end of the socket."""
+
+    connection: unix.UnixConnection
+
+    def __init__(self, pid: int | None) -> None:
+        super().__init__()
+        self.pid = pid
+        self.attached = 0
+        """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
+        used the dict yet."""
+        self.successor: Relay | LocalClients | None = None
+        """What takes over the connection, if the process has made an offer or becomes a client."""
+        self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
+        """The process's last message, or None if it died. A process that never used the dict may disconnect without
+        a message: it counts as having sent `Leave`."""
+        self.session: int | None = None
+        """The session of the process's last batch."""
+        self.leases: set[int] = set()
+        """The leases that the process may hold (rule 1)."""
+        self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
+
+    @property
+    @override
+    def name(self) -> str:
+        return f"process {self.pid}"
+
+    def note_leases(self, batch: cmd.Batch) -> None:
+        """Track the leases that this batch opens or ends. Forget those that the process has confirmed as ended."""
+        # Forget first, because this batch may repeat an `EndLeases` that has not finished.
+        for sequence in [each for each in self._ending if each <= batch.acknowledged]:
+            self.leases -= self._ending.pop(sequence)
+        opened, _ = cmd.opened_by(batch.operations)
+        self.leases.update(opened)
+        for operation in batch.operations:
+            if isinstance(operation, cmd.EndLeases):
+                self.leases.update(operation.leases)
+                self._ending.setdefault(batch.sequence, set()).update(operation.leases)
+
+
+class AttachedProcesses(CopyFeed[_Process]):
+    """The processes attached to one node. Only the node's thread may call the methods, unless they say otherwise."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        directory: Path,
+        cluster: ClusterAdmin,
+        backups: Backups,
+        security: msg.SecuritySettings,
+        node_process: NodeProcessState | None,
+        clients: LocalClients,
+    ) -> None:
+        """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
+        `ReplidictError` if the socket can't be opened."""
+        warn = partial(node.engine.state.warn, "attaching")
+        self._entrance: unix.UnixEntrance | loopback.LoopbackEntrance
+        try:
+            if loopback.IS_USED:
+                self._entrance = loopback.LoopbackEntrance(directory, self._admit, warn, node.engine.poller)
+                node.after_step += (self._entrance.step,)
+            else:
+                self._entrance = unix.UnixEntrance(directory, self._admit, warn)
+        except OSError as error:
+            raise ReplidictError(f"{directory}: this node can't be shared with other processes: {error}") from error
+        super().__init__(node, cluster, "attached")
+        self._directory = directory
+        self._backups = backups
+        self._clients = clients
+        self._security = security
+        self._node_process = node_process
+        self._relay = None if node_process is None else node_process.codec
+        self._source = None if node_process is None else node_process.source
+        if self._relay is not None:
+            self._relay.is_fully_labelled = node.machine.is_fully_labelled
+        self._order = count(1)
+        self._accept_again = inf
+        self._watch()
+        node.after_step += (self.step,)
+
+    def users(self) -> list[int | None]:
+        """Return the id of the process at each connection, or None where it is unknown. Any thread may call this."""
+        return [each.pid for each in list(self._processes.values())]
+
+    def status(self) -> Status:
+        """Return the node's status, including the attached processes. Any thread may call this."""
+        status = self._node.status()
+        processes = list(self._processes.values())
+        pids = {each.pid for each in processes if each.attached and each.pid}
+        watchers = status.watchers + sum(each.watchers for each in processes)
+        return replace(status, sharing="host", attached=tuple(sorted(pids)), watchers=watchers)
+
+    def _watch(self) -> None:
+        events = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
+        self._node.engine.poller.subscribe(self._entrance.listener.fileno(), self._accept, events)
+
+    def _accept(self, fd: int, mask: int) -> None:
+        engine = self._node.engine
+        try:
+            sock = unix.accept(self._entrance.listener)
+        except OSError as error:
+            if error.errno in OUT_OF_DESCRIPTORS:
+                # Stop polling for a while. The connection stays in the backlog, so the poller would report it again at
+                # once.
+                engine.poller.unsubscribe(fd)
+                self._accept_again = engine.clock() + ACCEPT_PAUSE
+            return
+        try:
+            sock.setblocking(False)
+            self._entrance.check(sock)
+        except OSError:
+            sock.close()
+
+    def _admit(self, sock: socket.socket, pid: int | None) -> None:
+        engine = self._node.engine
+        if len(self._processes) >= 2 * MOST:
+            engine.state.warn("attaching", f"refused process {pid} of user {user_id()}: too many are connected")
+            sock.close()
+            return
+        process = _Process(pid)
+        process.connection = unix.UnixConnection(
+            sock, engine.poller, partial(self._on_message, process), partial(self._on_activity, process)
+        )
+        self._processes[sock.fileno()] = process
+
+    # -- messages from processes --------------------------------------------------------------------------------------
+
+    def _on_message(self, process: _Process, body: bytearray) -> None:
+        try:
+            message = msg.decode_from_attached(body)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise WireError("protocol", f"not a message of this release: {error}") from error
+        if not process.attached and not isinstance(message, _OPENING):
+            raise WireError("protocol", "it has sent a message before attaching")
+        match message:
+            case msg.Attach():
+                self._attach(process, message)
+            case msg.GiveWay() if self._node_process is None:
+                self._send(process, msg.AttachRefused("the process that runs this node does not give way"))
+            case msg.Leave() | msg.GiveWay():
+                process.leaves = message
+                process.connection.end("it has closed its dict")
+            case msg.OfferCodec() | msg.OfferDiscover():
+                process.successor = self._relay if isinstance(message, msg.OfferCodec) else self._source
+                process.connection.end("it only answers requests")
+            case msg.BecomeClient():
+                process.successor = self._clients
+                process.connection.send(msg.encode(msg.Reply(0)))
+                process.connection.end("it has become a client")
+            case _:
+                self._handle(process, message)
+                return
+        self._on_activity(process)
+
+    def _attach(self, process: _Process, message: msg.Attach) -> None:
+        node = self._node
+        identity = self._node.store.member.identity
+        process.release = release_of(message.level, message.release)
+        process.program = printable(message.program)
+        process.max_level = message.max_feature_level or LEVEL
+        if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
+            why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
+            self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
+            return
+        own_ids = "", identity.node_id, node.last_repair.old_id
+        if message.version != msg.VERSION:
+            why = (
+                f"the process that runs the node {identity.address} has another release of replidict than this one, "
+                f"{message.release}, and the two do not understand each other: restart both with the same"
+            )
+        elif process.release.level < max(node.machine.level, OLDEST.level):
+            why = too_old(process.release)
+        # The cluster id is empty if the process attached before the node became a member.
+        elif message.node_id not in own_ids or message.cluster_id not in ("", identity.cluster_id):
+            why = (
+                f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
+                "more. Open the dict again"
+            )
+        elif (other_log := self._other_log(message.applied, message.term_id)) is not None:
+            why = other_log
+        else:
+            process.pid = process.pid or message.pid
+            process.accepted = True
+            self._note_releases()
+            attached = msg.Attached(
+                cluster_id=identity.cluster_id,
+                node_id=identity.node_id,
+                address=identity.address,
+                settings=None if self._node_process is None else self._node_process.settings,
+                alone=node.is_founder_alone,
+                security=self._security,
+                # Without a network, opening the dict starts no thread, because the program may still fork.
+                wants_codec=self._relay is not None and (identity.address != NO_NETWORK or message.in_use),
+                wants_discover=self._source is not None,
+                level=LEVEL,
+            )
+            self._send(process, attached)
+            if not message.in_use:
+                return
+            process.leases.update(message.leases)
+            process.oldest_state = message.applied
+            process.term_id = message.term_id
+            process.attached = next(self._order)
+            process.leaves = None
+            self._reported = None
+            self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
+            logger.info("%s: process %s attached", node.engine.address, process.pid)
+            return
+        self._send(process, msg.AttachRefused(why))
+
+    @override
+    def _on_batch(self, process: _Process, batch: cmd.Batch) -> None:
+        process.session = batch.session
+        process.note_leases(batch)
+
+    # -- messages to processes ----------------------------------------------------------------------------------------
+
+    @override
+    def step(self) -> None:
+        """Send newly applied entries to the processes, and handle those that have disconnected."""
+        now = self._node.engine.clock()
+        if now >= self._accept_again:
+            self._accept_again = inf
+            self._watch()
+        if self._processes:
+            if any(process.connection.dead for process in self._due.values()):
+                self._handle_disconnects()
+            self._pass_lines()
+            self._feed()
+
+    def _close_session(self, process: _Process) -> None:
+        """Close the session of a process that has ended without doing so itself."""
+        if process.leaves is None and process.session in self._node.machine.sessions:
+            self._node.leases.submit_until_applied(cmd.CloseSession(process.session))
+
+    def _handle_disconnects(self) -> None:
+        """End the leases of disconnected processes (rule 1), and close their connections.
+
+        A node process does not close its last connection, but passes it to the main thread, which keeps it open until
+        the node process exits. The program at the other end waits until the connection is closed, because only then is
+        the directory unlocked. The main thread also takes over the connection of a `replidict serve` that wants to run
+        the node (`GiveWay`).
+        """
+        gone = [fd for fd, process in self._processes.items() if process.connection.dead]
+        for process in [self._processes.pop(fd) for fd in gone]:
+            self._end_feed(process)
+            self._reported = None
+            self._note_releases()
+            if process.attached:
+                why = process.connection.why
+                logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
+                if process.leases:
+                    self._node.leases.end(sorted(process.leases))
+                self._close_session(process)
+            if process.successor is not None:
+                process.successor.add(process.connection.detach())
+            elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
+                self._node_process.take_over(process.leaves, process.connection.detach())
+            else:
+                process.connection.close()
+
+    def _pass_lines(self) -> None:
+        lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
+        for process in self._processes.values() if lines else ():
+            while lines and process.attached and not (process.connection.full or process.connection.dead):
+                self._send(process, lines.popleft())
+
+    @override
+    def _reported_status(self) -> Status:
+        return replace(self.status(), sharing="attached")
+
+    @override
+    def _announce(self, report: msg.NodeStatus, processes: Collection[_Process]) -> None:
+        super()._announce(report, processes)
+        attached = [each for each in self._processes.values() if each.attached]
+        if self._node_process is not None and attached:
+            # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
+            # "host" to exactly one process: the one that attached first.
+            host = min(attached, key=attrgetter("attached"))
+            if host.status is self._status:
+                host.status = msg.encode(replace_in(report, status=replace(report.status, sharing="host")))
+
+    @override
+    def _reply_to(self, request: msg.Request) -> msg.Reply:
+        if not isinstance(request, msg.MakeBackup):
+            return super()._reply_to(request)
+        made = self._backups.make(request.path)
+        return msg.Reply(request.number, backup=(str(made.path), made.revision, made.index, made.keys, made.size))
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    def await_ended_leases(self, seconds: float) -> None:
+        """Wait at most `seconds` until the leases of all disconnected processes have ended (rule 1). Any thread except
+        the node's may call this."""
+        done = Latch()
+
+        def look() -> None:
+            self._handle_disconnects()
+            if self._node.proposals.busy:
+                # This empty command is applied after those that end the leases.
+                self._node.leases.end([], done.set)
+            else:
+                done.set()
+
+        with suppress(ReplidictError):  # raised if the node has stopped
+            # Run `look` one step later than usual. Before that step, the node reads from all connections, so it notices
+            # which processes have disconnected.
+            self._node.call(lambda: self._node.call(look))
+            done.wait(seconds)
+
+    @override
+    def close(self, failure: ReplidictError) -> None:
+        """Disconnect all processes, because the node has stopped. They keep their leases and look for another node
+        process. If the node process has failed, they are also sent the reason."""
+        if self._node_process is not None and not isinstance(failure, ClosedError):
+            text = f"{self._node.engine.address}: the node has stopped: {failure}"
+            self._node_process.lines.append(msg.Logged(__name__, logging.ERROR, text))
+            self._pass_lines()
+            for process in self._processes.values():
+                if process.attached:
+                    self._send(process, msg.AttachRefused(text, try_again=True))
+        self._node.engine.poller.unsubscribe(self._entrance.listener.fileno())
+        self._entrance.close()
+        self._clients.close()
+        super().close(failure)

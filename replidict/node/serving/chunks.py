@@ -1,0 +1,127 @@
+"""Finds keys and changes, and sends effects, a limited amount at a time, so that no step of the node takes long."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+
+from replidict.fsm.access.guard import result_bytes
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item, KeyChange
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.equality import canonical_key
+from replidict.messages import effects as fx
+
+CHUNK_BYTES = 256 * 1024
+"""The size of a message, and the unit in which work is counted."""
+
+EFFECT_BYTES = 256
+"""What each effect counts as, besides its key and values."""
+
+SEARCH_AT_ONCE = 4000
+"""How many keys or changes are searched in one go."""
+
+RANGES_AT_ONCE = 50
+"""How many ranges are looked up in one go. For more, the dict is searched in steps."""
+
+Stream = Iterator[fx.Effect | None]
+"""Effects that are made as they are sent. None ends a chunk, because there is more to search."""
+
+
+class Gathering:
+    """Collects the items in some ranges, or all items, as they are now. In a large dict, that takes several steps."""
+
+    def __init__(self, machine: StateMachine, ranges: Sequence[KeyRange] | None) -> None:
+        # The garbage collector would search one long list again and again, and freeing it would be a long step.
+        self._parts: deque[tuple[Item, ...]] = deque()
+        self._edges = None if ranges is None else _edges_of(ranges)
+        self._rest: Iterator[tuple[Hashable, Item]] | None = None
+        if ranges is not None and (few := _few_in(machine, ranges)) is not None:
+            self._parts.append(few)
+        else:
+            self._rest = iter(machine.pairs())
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all items are collected."""
+        return self._rest is None
+
+    def advance(self) -> None:
+        """Search some more keys."""
+        part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
+        if len(part) < SEARCH_AT_ONCE:
+            self._rest = None
+        if (edges := self._edges) is None:
+            found = [item for _, item in part]
+        else:
+            found = [item for key, item in part if type(key) is str and bisect_right(edges, key) % 2]
+        self._parts.append(tuple(found))
+
+    def wait(self) -> Iterator[None]:
+        """Yield None until all items are collected."""
+        while not self.is_done:
+            yield None
+
+    def take(self) -> Iterator[Item]:
+        """Yield the collected items, and forget them."""
+        while self._parts:
+            yield from self._parts.popleft()
+
+
+def _edges_of(ranges: Sequence[KeyRange]) -> list[str]:
+    """Return where ranges that don't overlap begin and end, sorted. A key in a range follows an odd number of edges."""
+    bounds = [(first, behind) for first, behind in map(KeyRange.bounds, ranges) if behind is None or first < behind]
+    return sorted(edge for pair in bounds for edge in pair if edge is not None)
+
+
+def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
+    """Return the items in these ranges, or None if they can't be found in one step."""
+    if len(ranges) > RANGES_AT_ONCE:
+        return None
+    found: list[Item] = []
+    for each in ranges:
+        items = machine.key_runs.within(each, 5 * SEARCH_AT_ONCE - len(found), machine.next_position)
+        if items is None:
+            return None
+        found += items
+    return tuple(found)
+
+
+def gather(machine: StateMachine, ranges: Sequence[KeyRange] | None, unfinished: deque[Gathering]) -> Gathering:
+    """Begin to collect items. If that takes more steps, add the gathering to `unfinished`."""
+    gathering = Gathering(machine, ranges)
+    gathering.advance()
+    if not gathering.is_done:
+        unfinished.append(gathering)
+    return gathering
+
+
+def search_changes(
+    pieces: Iterable[Iterable[KeyChange]], is_wanted: Callable[[Hashable], bool]
+) -> Iterator[KeyChange | None]:
+    """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
+    for count, change in enumerate(chain.from_iterable(pieces), 1):
+        if is_wanted(canonical_key(change.key)):
+            yield change
+        if not count % SEARCH_AT_ONCE:
+            yield None
+
+
+def effect_bytes(effect: fx.Effect) -> int:
+    """Return the approximate size of an effect in a message, in bytes."""
+    size = EFFECT_BYTES
+    if isinstance(effect, fx.Row):
+        size += len(effect.key) + len(effect.value)
+    elif isinstance(effect, fx.Answer | fx.Page):
+        size += sum(map(effect_bytes, effect.rows))
+    elif isinstance(effect, fx.WatchEvent):
+        size += len(effect.key) + len(effect.value or b"") + len(effect.previous or b"")
+    elif isinstance(effect, fx.Removed):
+        size += len(effect.key)
+    elif isinstance(effect, fx.Standing) and effect.job is not None:
+        size += len(effect.job.item.value)
+    elif isinstance(effect, fx.BatchOutcome) and isinstance(effect.results, list):
+        size += sum([result_bytes([each]) for each in effect.results if type(each) is not int])
+    return size

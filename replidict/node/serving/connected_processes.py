@@ -1,0 +1,306 @@
+"""The node's side of `connect`: accepts connected processes, and serves them as `copy_feed` describes.
+
+Rules:
+
+1. A lost connection ends no lease, because the process may carry on through another node.
+2. A process that already has a copy is accepted only by the same cluster. The cluster id is not enough to tell, because
+   a cluster that is wiped and founded again has the same one (see `cluster_identity`).
+3. The two sides share no clock, so the node only repeats the process's own timestamps, and adds durations.
+4. While no process is connected, nothing here runs in the node's steps.
+5. A connection that doesn't begin with `Connect` is a process's side connection. It gets answers, and nothing else.
+6. A process with an access token never gets the log (see `token_feed`). Once the token has ended, the process is told
+   so, and nothing else is sent to it or accepted from it. The same happens if the token loses a right.
+7. If a token changes before a process's first update, this node may just be catching up with a change that the process
+   already knows. So the process is only made to connect again.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+import msgspec
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.errors import AccessDenied, printable
+from replidict.fsm.access.tokens import TokenRecord
+from replidict.messages import copy_messages as msg
+from replidict.messages.effects import encode_effects
+from replidict.node.admin import ClusterAdmin
+from replidict.node.raft_node import RaftNode
+from replidict.node.serving.copy_feed import CopyFeed, Subscriber
+from replidict.node.serving.effect_feed import EffectFeed
+from replidict.node.serving.log_feed import too_old
+from replidict.node.serving.token_feed import Allowance, TokenFeed
+from replidict.node.serving.token_holders import check_message, check_parts
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import keep_alive
+from replidict.runtime.operating_system import descriptor_limit
+from replidict.status import without_digest
+from replidict.transport.framing import FrameConnection, WireError
+from replidict.transport.process_connections import CONNECT_LEVEL
+from replidict.version import LEVEL, release_of
+
+logger = Logger(__name__)
+
+CONNECTED_MAX = 256 if sys.platform == "win32" else 512 if descriptor_limit() < 2048 else 1024
+"""The maximum number of connected processes. On Windows, a node slows down beyond 512 sockets in total.
+Elsewhere, half of the usual 1,024 descriptors must remain for the node's files and for the program."""
+
+WAITING_MAX = 32
+"""How many more connections are kept open, for side connections and for telling processes why they are refused."""
+
+UNPACED_BYTES = 16 * 1024
+"""If processes with a token send more than this between two steps, handling it counts as long work."""
+
+FAREWELL = 2.0
+"""How long the connection of a process whose token has ended stays open, so that it can read why, in seconds."""
+
+
+class IncomingConnection(FrameConnection, Protocol):
+    """The connection of a process that has authenticated."""
+
+    remote: str
+    old_secret: bool
+
+    @property
+    def token_id(self) -> str | None:
+        """The id of the access token that the process has proved, if any."""
+
+    def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
+        """Set the callbacks, which are the same as those of a `UnixConnection`."""
+
+
+class _RemoteProcess(Subscriber):
+    connection: IncomingConnection
+    sends_pings = True
+
+    def __init__(self, connection: IncomingConnection) -> None:
+        super().__init__()
+        self.connection = connection
+        self.old_secret = connection.old_secret
+        self.is_dismissed = False
+        """Whether the process's token has ended (rule 6)."""
+
+    @property
+    @override
+    def name(self) -> str:
+        return f"a process on {self.connection.remote}"
+
+
+def cluster_identity(node: RaftNode) -> str:
+    """Return a str that differs between any two clusters that have reached `CONNECT_LEVEL`. `restore` and `recover`
+    change its first part, and founding a cluster again changes the second."""
+    return f"{node.store.member.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
+
+
+class ConnectedProcesses(CopyFeed[_RemoteProcess]):
+    """The processes that are connected to one node. Only the node's thread may call the methods."""
+
+    def __init__(self, node: RaftNode, cluster: ClusterAdmin) -> None:
+        super().__init__(node, cluster, "connected")
+        self._allowances: WeakValueDictionary[str, Allowance] = WeakValueDictionary()  # by the id of the token
+        self._checked_tokens: object = None
+        self._dismissed: deque[tuple[float, _RemoteProcess]] = deque()  # each with the time at which it is closed
+        self._token_status: bytes | None = None  # `_status`, as processes with a token get it
+        self._token_bytes = 0  # how much processes with a token have sent since the last step
+
+    def add(self, connection: IncomingConnection) -> None:
+        """Serve a process that has authenticated."""
+        token = self._node.machine.coordination.tokens.by_id.get(connection.token_id or "")
+        if len(self._processes) >= CONNECTED_MAX + WAITING_MAX or (connection.token_id is not None and token is None):
+            connection.close()
+            return
+        if not self._processes:
+            self._node.after_step += (self.step,)
+            self._reported = None
+            self._status = None
+            self._token_status = None
+        process = _RemoteProcess(connection)
+        self._processes[id(process)] = process
+        process.token = token
+        connection.listen(partial(self._on_message, process), partial(self._on_activity, process))
+
+    @override
+    def step(self) -> None:
+        self._token_bytes = 0
+        self._check_tokens()
+        while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
+            self._dismissed[0][1].connection.close()
+            self._visit(self._dismissed.popleft()[1])
+        for process in [process for process in self._due.values() if process.connection.dead]:
+            self._end_feed(process)
+            if self._processes.pop(id(process), None) is None:
+                continue
+            if process.accepted:
+                self._note_releases()
+                address = self._node.engine.address
+                connection = process.connection
+                logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
+        self._feed()
+        if not self._processes:
+            self._stop_stepping()
+
+    def _on_message(self, process: _RemoteProcess, body: bytearray) -> None:
+        if process.token is not None:
+            self._check_tokens()
+            if process.is_dismissed:
+                return
+            self._token_bytes += len(body)
+            if self._token_bytes > UNPACED_BYTES:
+                keep_alive()
+            check_parts(body)
+        try:
+            message = msg.decode_from_connected(body)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise WireError("protocol", f"not a message of this release: {error}") from error
+        if isinstance(message, msg.Connect) == process.accepted and not isinstance(message, msg.Urgent):
+            raise WireError("protocol", "a process must introduce itself first, and only once")
+        if process.token is not None and not self._permits(process, process.token, message, len(body)):
+            return
+        if isinstance(message, msg.Connect):
+            self._connect(process, message)
+        elif isinstance(message, msg.Ping):
+            self._pong(process, message.sent)
+        else:
+            self._handle(process, message)
+
+    def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
+        process.release = release_of(message.level, message.release)
+        process.program = printable(message.program)
+        if (refusal := self._refusal(process, message)) is not None:
+            if not process.connection.full:
+                self._send(process, refusal)
+            return
+        address = self._node.engine.address
+        # The next step replaces the status if it is outdated.
+        process.accepted = True
+        process.status = self._status if process.token is None else self._token_status
+        process.oldest_state = message.applied
+        process.term_id = message.term_id
+        self._send(process, msg.Connected(cluster_identity(self._node), address, process.old_secret, LEVEL))
+        self._begin_feed(process, message.subscribe, has_copy=message.has_copy)
+        self._pong(process, message.sent)
+        self._note_releases()
+        how = "" if process.token is None else f" with the token {process.token.access.name!r}"
+        logger.info("%s: a process on %s has connected%s", address, process.connection.remote, how)
+
+    def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
+        node = self._node
+        if message.version != msg.VERSION:
+            return msg.AttachRefused(f"its release of replidict can't serve release {message.release}: use the same")
+        if process.release.level < node.machine.level:
+            return msg.AttachRefused(too_old(process.release))
+        if node.loaded_at is None:
+            why = f"it is a new member, and has not received the cluster's data yet: check {node.needed}"
+            return msg.AttachRefused(why, try_again=True)
+        if node.machine.level < CONNECT_LEVEL:
+            why = (
+                f"connect needs feature level {CONNECT_LEVEL}, and its cluster has level {node.machine.level}, because "
+                f"{node.feature_level.obstacle(CONNECT_LEVEL)}"
+            )
+            return msg.AttachRefused(why, try_again=True)
+        if message.identity not in ("", cluster_identity(node)):
+            return msg.AttachRefused(
+                "it belongs to another cluster than the one that this process has its copy from: the cluster was "
+                "restored, recovered, or wiped and founded again. Close this dict, and connect again"
+            )
+        if (other_log := self._other_log(message.applied, message.term_id)) is not None:
+            return msg.AttachRefused(other_log)
+        if sum(each.accepted and not each.connection.dead for each in self._processes.values()) >= CONNECTED_MAX:
+            why = f"it has {CONNECTED_MAX} connected processes, its maximum: close some of them, or add a member"
+            return msg.AttachRefused(why, try_again=True)
+        return None
+
+    def _pong(self, process: _RemoteProcess, echo: float) -> None:
+        """Answer a ping (rule 3). If the connection is full, the queued data shows that this node is alive."""
+        if not process.connection.full:
+            engine = self._node.engine
+            age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
+            state = engine.state
+            time = self._node.cluster_clock.now()
+            if isinstance(effects := process.feed, EffectFeed):
+                if self._reported is None:  # there was no step since the first process came, so there is no status
+                    self._report_status(engine.clock())
+                self._send_status(process)
+                effects.report_progress(state.commit_index)
+                self._send_effects_now(process, effects)
+            leader_age = age if state.is_leader else engine.follower.leader_age
+            self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied, leader_age))
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def _permits(self, process: _RemoteProcess, token: TokenRecord, message: msg.FromConnected, size: int) -> bool:
+        """Check a message of a process with a token. If it is refused, answer it or disconnect the process."""
+        try:
+            check_message(token.access, message, size)
+        except AccessDenied as error:
+            self._node.log_refusal(token.access.name, str(error))
+            if not isinstance(message, msg.Request) or process.connection.full:
+                raise WireError("protocol", str(error)) from error
+            self._send(process, msg.Reply.failed(message.number, error))
+            return False
+        return True
+
+    def _check_tokens(self) -> None:
+        """Attend to the processes whose token has ended or changed (rules 6 and 7)."""
+        tokens = self._node.machine.coordination.tokens
+        if self._checked_tokens is tokens.version:
+            return
+        self._checked_tokens = tokens.version
+        for process in self._processes.values():
+            if (known := process.token) is None or process.is_dismissed:
+                continue
+            token = tokens.by_id.get(known.id)
+            feed = process.feed
+            if token is None:
+                self._dismiss(process, known.access.ended())
+            elif (token.access, token.generation) == (known.access, known.generation):
+                continue
+            elif not isinstance(feed, TokenFeed):  # no rights have been used yet
+                process.token = token
+            elif not feed.has_begun:
+                self._end_feed(process)
+                process.is_dismissed = True
+                process.connection.close()
+                self._visit(process)
+            elif token.generation == known.generation:
+                process.token = token
+                feed.widen(token)
+            else:
+                self._dismiss(process, known.access.narrowed())
+
+    def _dismiss(self, process: _RemoteProcess, why: AccessDenied) -> None:
+        feed = process.feed
+        outcomes, is_complete = feed.last_outcomes() if isinstance(feed, TokenFeed) else ([], False)
+        self._end_feed(process)
+        process.is_dismissed = True
+        process.commands.clear()
+        self._send(process, msg.TokenEnded(str(why), encode_effects(outcomes), is_complete))
+        self._dismissed.append((self._node.engine.clock() + FAREWELL, process))
+
+    @override
+    def _new_effects(self, process: _RemoteProcess) -> EffectFeed:
+        if (token := process.token) is None:
+            return super()._new_effects(process)
+        allowance = self._allowances.setdefault(token.id, Allowance())
+        return TokenFeed(self._effects, process.connection, partial(self._visit, process), token, allowance)
+
+    @override
+    def _reply(self, process: _RemoteProcess, reply: msg.Reply) -> None:
+        if process.token is not None:
+            reply = replace(reply, members=[*map(without_digest, reply.members)])
+        super()._reply(process, reply)
+
+    @override
+    def _announce(self, report: msg.NodeStatus, processes: Collection[_RemoteProcess]) -> None:
+        super()._announce(report, processes)
+        self._token_status = msg.encode(replace(report, status=without_digest(report.status)))
+        for process in processes:
+            if process.token is not None:
+                process.status = self._token_status

@@ -1,0 +1,557 @@
+"""Feeds the processes that keep a copy of the dict, and accepts their commands. This module uses no sockets.
+
+Rules:
+
+1. The node's thread serves all processes, and never blocks. Only requests that may block run in other threads.
+2. A process that copies all keys gets the log (see `log_feed`).
+3. A process that copies only some keys gets effects instead (see `effect_feed`). A step visits it only if something
+   concerns it, so that many idle processes don't slow down writes.
+4. Commands are checked, because every node must be able to apply what is in the log.
+5. A process may have its copy from a log that the cluster has since lost. So the node compares the id of the copy's
+   last term with its own, as soon as it has applied that entry. Until then, the process can neither write nor read
+   linearizably.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Generic, TypeVar
+
+from msgspec import MsgspecError
+from msgspec.structs import replace as replace_in
+
+from replidict.errors import ClosedError, EncodingError, ReplidictError, printable
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.tokens import TokenRecord
+from replidict.local_copy.proposals import WINDOW, Write
+from replidict.messages import copy_messages as msg
+from replidict.messages.peer_messages import TransferTo
+from replidict.node.admin import ClusterAdmin
+from replidict.node.raft_node import RaftNode
+from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds
+from replidict.node.serving.feed import Feed
+from replidict.node.serving.log_feed import LogFeed, LogFeeds
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import paced
+from replidict.runtime.threads import NO_THREAD, Workers
+from replidict.security import member_of
+from replidict.status import ProgramInfo, Status
+from replidict.transport.framing import FrameConnection, WireError
+from replidict.version import LEVEL, THIS, Release
+
+logger = Logger(__name__)
+
+THREADS = 4
+"""How many threads each of the two pools of workers may have."""
+
+STEP_BYTES = 512 * 1024
+"""How much work one step does for the processes that get effects, as `EffectFeed.send` counts it."""
+STATUS_INTERVAL = 1.0
+
+COMMANDS_MAX = 4 * WINDOW
+"""How many commands of one process may wait for the leader. Any more are dropped, and the process resends them."""
+
+REQUESTS_MAX = 10_000
+"""A process is disconnected if this many of its requests are unanswered, or their answers unread."""
+
+
+class Subscriber(ABC):
+    """A process that keeps a copy of the dict."""
+
+    connection: FrameConnection
+    sends_pings = False
+    old_secret = False
+
+    def __init__(self) -> None:
+        self.release = THIS
+        self.max_level = LEVEL
+        self.accepted = False
+        """Whether the process was told that it may use this node."""
+        self.feed: Feed | None = None
+        """None until the process uses the dict, and after it has gone."""
+        self.requests = 0
+        self.unread_replies = 0
+        self.oldest_state = 0
+        """The process must not be sent a state from before this log index."""
+        self.term_id: str | None = None
+        """The id of the term of the entry `oldest_state`, according to the process. None once it is verified."""
+        self.is_refused = False
+        self.renewal: Write | None = None
+        """The last renewal that the process has asked for."""
+        self.status: bytes | None = None
+        """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
+        self.watchers = 0
+        self.queued_writes = 0
+        self.commands: deque[bytes] = deque()
+        """Commands that can't be sent to the leader yet."""
+        self.token: TokenRecord | None = None
+        """The access token with which the process has connected, if any."""
+        self.program = ""
+        """What the process calls itself, if it has said so."""
+        self.reads = 0
+        self.writes = 0
+        self.counted = 0, 0
+        """The session and sequence number of the last batch in `writes`, so that a resent one doesn't count twice."""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """What a message calls this process."""
+
+
+Served = TypeVar("Served", bound=Subscriber)
+
+
+class CopyFeed(ABC, Generic[Served]):
+    """The processes of one kind that use a node. Only the node's thread may call the methods, unless they say
+    otherwise."""
+
+    def __init__(self, node: RaftNode, cluster: ClusterAdmin, kind: str) -> None:
+        self._node = node
+        self._cluster = cluster
+        self._kind = kind
+        self._processes: dict[int, Served] = {}
+        self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
+        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 3)
+        self._readers = Workers(f"replidict {node.engine.address} {kind} reads", THREADS)
+        self._effects = EffectFeeds(node, self._readers)
+        self._logs = LogFeeds(node, kind)
+        self._status: bytes | None = None  # the last `NodeStatus` message
+        self._route: object = None
+        self._routes = 0
+        self._reported: object = None
+        self._expired = 0
+        self._report_at = 0.0
+        cluster.program_sources.append(self._list_programs)
+
+    @abstractmethod
+    def step(self) -> None:
+        """Handle the processes that have disconnected, which are among `_due`, and call `_feed`."""
+
+    def _visit(self, process: Served) -> None:
+        """Have the next step attend to a process."""
+        self._due[id(process)] = process
+
+    def _on_activity(self, process: Served) -> None:
+        self._visit(process)
+        self._request_full_step()
+
+    def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None, *, has_copy: bool) -> None:
+        """Begin to send the log or, if the process has asked for them, effects."""
+        if subscribe is None:
+            copied = process.oldest_state if has_copy else -1
+            process.feed = LogFeed(self._logs, process.connection, process.release, copied)
+        else:
+            process.feed = self._new_effects(process)
+            try:
+                process.feed.subscribe(subscribe)
+            except _UNDECODABLE as error:
+                raise _invalid(error) from error
+        self._on_activity(process)
+
+    def _new_effects(self, process: Served) -> EffectFeed:
+        return EffectFeed(self._effects, process.connection, partial(self._visit, process))
+
+    def _end_feed(self, process: Served) -> None:
+        """Forget a process that has disconnected."""
+        if process.feed is not None:
+            process.feed.end()
+        process.feed = None
+        self._due.pop(id(process), None)
+
+    def _request_full_step(self) -> None:
+        self._node.engine.needs_full_step = True
+
+    def _note_releases(self) -> None:
+        """Tell the node which processes hold the feature level back. Call this when one is accepted or has gone."""
+        accepted = [each for each in self._processes.values() if each.accepted]
+        old_programs = [(each.name, each.release.level) for each in accepted if each.release.level < LEVEL]
+        self._node.feature_level.serve(self._kind, old_programs)
+        self._node.feature_level.limit(self._kind, min((each.max_level for each in accepted), default=LEVEL))
+
+    # -- messages from processes --------------------------------------------------------------------------------------
+
+    def _other_log(self, applied: int, term_id: str | None) -> str | None:
+        """Return why a process is refused, if this node already knows that its copy is from another log (rule 5)."""
+        machine = self._node.machine
+        if term_id is None or machine.applied_index < applied or machine.term_ids.at(applied) in (term_id, None):
+            return None
+        return (
+            f"the cluster of {self._node.engine.address} has lost writes that this process has seen: it has another "
+            f"entry {applied} than this copy. {msg.ROLLED_BACK}"
+        )
+
+    def _verify(self, process: Served, feed: Feed) -> None:
+        """Compare a process's last term with this node's, if the node has got that far (rule 5)."""
+        machine = self._node.machine
+        if (why := self._other_log(process.oldest_state, process.term_id)) is not None:
+            self._send(process, msg.AttachRefused(why))
+            process.is_refused = True
+        elif machine.applied_index >= process.oldest_state:
+            if machine.term_ids.at(process.oldest_state) is None:
+                feed.replace_copy()  # too old to tell
+            process.term_id = None
+
+    def _handle(self, process: Served, message: msg.FromCopy | msg.Request) -> None:
+        match message:
+            case msg.Forward(command):
+                self._forward(process, command)
+            case msg.AskQuery() | msg.Subscribe() | msg.Cancel():
+                self._handle_partial(process, message)
+            case msg.Renew():
+                self._renew(process, message)
+            case msg.Report(watchers, times, applied, queued_writes):
+                process.queued_writes = queued_writes
+                process.watchers = watchers
+                if process.feed is not None:
+                    process.feed.on_applied(applied)
+                self._node.statistics.add(times)
+            case _:
+                self._begin_request(process, message)
+
+    def _handle_partial(self, process: Served, message: msg.OfPartial) -> None:
+        if not isinstance(effects := process.feed, EffectFeed):
+            raise WireError("protocol", "it has sent a message that only a partial copy may send")
+        try:
+            if isinstance(message, msg.AskQuery):
+                process.reads += 1
+                if self._can_feed(process) and effects.answer_at_once(message):
+                    return
+                effects.ask(message)
+            elif isinstance(message, msg.Subscribe):
+                effects.subscribe(message)
+            else:
+                effects.cancel(message.numbers)
+        except _UNDECODABLE as error:
+            raise _invalid(error) from error
+        self._send_effects_now(process, effects)
+
+    def _send_effects_now(self, process: Served, effects: EffectFeed) -> None:
+        """Answer a message without waiting for a step, unless that takes more than one message."""
+        if self._can_feed(process) and not effects.is_busy:
+            effects.send()
+        if not effects.is_idle:
+            self._visit(process)
+            self._node.engine.needs_replication = True  # a full step is not needed
+
+    def _can_feed(self, process: Served) -> bool:
+        """A process needn't wait until the node's copy is confirmed, because it withholds its own."""
+        node = self._node
+        if not (node.is_readable or node.is_unconfirmed):
+            return False
+        return process.term_id is None and node.machine.applied_index >= process.oldest_state
+
+    def _renew(self, process: Served, request: msg.Renew) -> None:
+        """Renew a process's leases in this node's own session, and tell it which of them are open."""
+        proposals = self._node.proposals
+        coordination = self._node.machine.coordination
+        token = process.token
+        leases = request.leases
+        operation: cmd.Operation = cmd.RenewLeases(leases)
+        if token is not None:
+            leases = [*{lease: None for lease in paced(leases) if coordination.leases.owner(lease) == token.id}]
+            operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
+
+        def answered() -> None:
+            if write.error is None and isinstance(write.result, int) and not (token and process.connection.full):
+                self._send(process, msg.Renewed(request.sent, [*filter(coordination.clock.is_open, leases)]))
+
+        if process.renewal is not None and not process.renewal.answered:
+            proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
+        write = Write(operation, 16 * len(leases), answered)
+        process.renewal = write
+        with suppress(ReplidictError):  # raised if the node is read-only
+            proposals.submit(write, first=True, is_call=False)
+        self._request_full_step()
+
+    def _begin_request(self, process: Served, request: msg.AskIndex | msg.Request) -> None:
+        process.requests += 1
+        if process.requests + process.unread_replies > REQUESTS_MAX:
+            raise WireError("protocol", "it sends requests without waiting for the answers")
+        number = request.number
+        if isinstance(request, msg.AskIndex):
+            process.reads += 1
+            self._node.engine.read_index.ask(partial(self._reply_with_index, process, number))
+        elif not self._workers.put((id(process), number), partial(self._serve, process, request)):
+            self._reply(process, msg.Reply.failed(number, ReplidictError(NO_THREAD)))
+        self._request_full_step()
+
+    def _reply_with_index(self, process: Served, number: int, index: int | None) -> None:
+        # Any higher index takes an unverified process past its own, so that it has to wait for entries (rule 5).
+        is_unsafe = process.term_id is not None and index == process.oldest_state
+        self._reply(process, msg.Reply(number, None if is_unsafe else index))
+
+    def _reply(self, process: Served, reply: msg.Reply) -> None:
+        process.requests -= 1
+        process.unread_replies = process.unread_replies + 1 if process.connection.full else 0
+        self._send(process, reply)
+
+    def _send(self, process: Served, message: msg.FromNode | msg.ToConnected) -> None:
+        process.connection.send(msg.encode(message))
+        if process.connection.dead and process.feed is not None:
+            self._on_activity(process)
+
+    def _forward(self, process: Served, command: bytes) -> None:
+        """Check a command (rule 4), and send it to the leader."""
+        try:
+            decoded = cmd.decode(command)
+        except (ValueError, RecursionError) as error:
+            raise WireError("protocol", f"not a command of this release: {error}") from error
+        if not isinstance(decoded, cmd.Batch | cmd.OpenSession):
+            raise WireError("protocol", "it has sent a command that only a leader may append")
+        if isinstance(decoded, cmd.Batch):
+            self._on_batch(process, decoded)
+            if (batch := (decoded.session, decoded.sequence)) > process.counted:
+                process.counted = batch
+                process.writes += sum(map(cmd.count_writes, decoded.operations))
+        accepted = command if process.feed is None else process.feed.accept(decoded, command)
+        if accepted is not None and len(process.commands) < COMMANDS_MAX:
+            process.commands.append(accepted)
+        self._pass_on(process)
+        self._visit(process)
+        self._node.engine.needs_replication = True  # a full step is not needed
+
+    def _on_batch(self, process: Served, batch: cmd.Batch) -> None:
+        """Called with each batch of a process, before it is sent to the leader."""
+
+    def _pass_on(self, process: Served) -> None:
+        """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
+        if process.term_id is not None:  # rule 5
+            return
+        while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process.commands[0])):
+            process.commands.popleft()
+
+    def _trim_to_fit(self, command: bytes) -> bytes:
+        """Return the command to forward. If a batch doesn't fit on the disk, its operations that store values are
+        dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
+        drops operations here."""
+        forwarding = self._node.engine.forwarding
+        if forwarding.alone and not forwarding.has_room(len(command)):
+            batch = cmd.decode(command)
+            if isinstance(batch, cmd.Batch):
+                others = [each for each in batch.operations if not each.stored_values()]
+                if len(others) < len(batch.operations):
+                    self._reported = None  # report the free space to the processes before they apply this batch
+                    return cmd.encode(replace_in(batch, operations=others))
+        return command
+
+    # -- messages to processes ----------------------------------------------------------------------------------------
+
+    def _feed(self) -> None:
+        """Send the node's status, and the newly applied entries or their effects."""
+        self._report_status(self._node.engine.clock())
+        if self._node.store.table.due:  # after a crash, the history would begin here
+            self._report_progress_to_watches()
+        work = 0
+        for key, process in list(self._due.items()):
+            feed = process.feed
+            if work >= STEP_BYTES and not isinstance(feed, LogFeed):
+                self._node.engine.needs_replication = True  # those that were left out come first in the next step
+                continue
+            if feed is not None:
+                work += self._attend_to(process, feed)
+            del self._due[key]
+            is_idle = feed is None or (feed.is_idle and not process.commands and self._can_feed(process))
+            if process.connection.dead or not is_idle:
+                self._due[key] = process
+        self._logs.end_step()
+
+    def _attend_to(self, process: Served, feed: Feed) -> int:
+        """Send a process what is due. Returns how much of `STEP_BYTES` that has used."""
+        if process.term_id is not None and not process.is_refused:
+            self._verify(process, feed)
+        if process.commands:
+            self._pass_on(process)
+        if process.status is not None:
+            self._send_status(process)
+        return feed.send() if self._can_feed(process) else 0
+
+    def _send_status(self, process: Served) -> None:
+        if process.status is not None and not process.connection.full:
+            process.connection.send(self._report_for(process.release, process.status))
+            process.status = None
+
+    def _report_for(self, release: Release, encoded: bytes) -> bytes:
+        """Adapt an encoded `NodeStatus` to a process of an earlier release."""
+        if release == THIS:
+            return encoded
+        report = msg.decode_from_node(encoded)
+        assert isinstance(report, msg.NodeStatus)
+        status = self._node.status_for(release, report.status)
+        return msg.encode(replace_in(report, status=status))
+
+    def _report_progress_to_watches(self) -> None:
+        """Move the watches on to the present revision, from which this node can continue them after a restart."""
+        for process in self._processes.values():
+            if isinstance(process.feed, EffectFeed) and process.feed.has_watches:
+                process.feed.report_progress()
+                self._visit(process)
+
+    def _report_status(self, now: float) -> None:
+        """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
+        seconds."""
+        node = self._node
+        engine = self._node.engine
+        route = engine.forwarding.route()
+        if route != self._route:
+            self._route = route
+            self._routes += 1
+            for process in self._processes.values():
+                process.commands.clear()  # processes resend unanswered commands when the route changes
+        peers = engine.peers.values()
+        links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
+        state = engine.state
+        full = not engine.state.has_room()
+        out_of_memory = node.proposals.out_of_memory
+        unusual = (
+            engine.forwarding.frees_room,
+            node.read_only,
+            node.feature_level.waits_for,
+            node.loaded_at,
+            node.confirmed_at,
+            out_of_memory,
+            node.proposals.largest_write,
+        )
+        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
+        expired = node.machine.hidden_by if node.reads.ahead else 0
+        is_news = told != self._reported
+        is_for_all = is_news or now >= self._report_at
+        if not is_for_all and expired in (0, self._expired):
+            return
+        self._expired = expired
+        if is_for_all:
+            self._reported = told
+            self._report_at = now + STATUS_INTERVAL
+        if engine.forwarding.alone:
+            node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
+        level = node.feature_level
+        too_high = ""
+        final = False
+        if level.current < LEVEL:
+            needed = level.current + 1
+            too_high = level.why_not(needed)
+            final = level.refusal(needed) is not None
+        number = None if route is None else self._routes
+        # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
+        fresh_as_of = min(engine.read_index.fresh_as_of, now)
+        time = node.cluster_clock.now()
+        status = self._reported_status()
+        report = msg.NodeStatus(
+            route=number,
+            status=status,
+            clock=time,
+            at=now,
+            fresh_as_of=fresh_as_of,
+            too_high=too_high,
+            final=final,
+            disk_full=full,
+            expired=expired,
+            frees_room=engine.forwarding.frees_room,
+            loaded_at=None if node.lacks_data else node.loaded_at or 0,
+            out_of_memory=out_of_memory,
+            largest_write=node.proposals.largest_write,
+            round_trips=node.round_trips() if status.sharing == "attached" and status.peers else {},
+            confirmed_at=node.confirmed_at,
+            is_new=node.is_new,
+        )
+        # Only full copies hide expired keys, and they are always due.
+        full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
+        to = self._processes.values() if is_for_all else [*full_copies]
+        self._announce(report, to)
+        for process in to:
+            # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
+            if process.feed is not None and (is_news or not process.sends_pings):
+                process.feed.report_progress()
+                self._visit(process)
+
+    @property
+    def queued_writes(self) -> int:
+        """How many writes wait in the processes, according to their last reports. Any thread may read this."""
+        return sum([each.queued_writes for each in list(self._processes.values())])
+
+    def _list_programs(self) -> list[ProgramInfo]:
+        """Describe the processes that use the dict. Any thread may call this."""
+        return [
+            ProgramInfo(
+                name=each.program or each.name,
+                node=self._node.engine.address,
+                release=printable(each.release.version, 40),
+                token=None if each.token is None else each.token.access.name,
+                old_secret=each.old_secret,
+                reads=each.reads,
+                writes=each.writes,
+            )
+            for each in list(self._processes.values())
+            if each.feed is not None
+        ]
+
+    def _reported_status(self) -> Status:
+        return self._node.status()
+
+    def _announce(self, report: msg.NodeStatus, processes: Collection[Served]) -> None:
+        self._status = msg.encode(report)
+        for process in processes:
+            process.status = self._status
+
+    # -- requests, in worker threads ----------------------------------------------------------------------------------
+
+    def _serve(self, process: Served, request: msg.Request) -> None:
+        try:
+            reply = self._reply_to(request)
+        except (ReplidictError, ValueError, OSError) as error:
+            reply = msg.Reply.failed(request.number, error)
+        except Exception:
+            logger.exception("%s: could not do what a process asked", self._node.engine.address)
+            why = "an internal error of the process that runs the node: see its log"
+            reply = msg.Reply.failed(request.number, ReplidictError(why))
+        with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
+            self._node.call(lambda: self._reply(process, reply))
+
+    def _reply_to(self, request: msg.Request) -> msg.Reply:
+        if isinstance(request, msg.GetPrograms):
+            return msg.Reply(request.number, programs=self._cluster.programs())
+        if not isinstance(request, msg.ChangeMembers):
+            return msg.Reply(request.number, members=list(self._cluster.members()))
+        change = request.change
+        if change.address is not None:
+            member_of(change.address)  # raises `ValueError` if it is invalid
+        if isinstance(change, TransferTo):
+            self._cluster.hand_over(change.address, request.seconds)
+        else:
+            self._cluster.change(change, request.seconds)
+        return msg.Reply(request.number)
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    def close(self, failure: ReplidictError) -> None:
+        """Disconnect all processes, because the node has stopped with this error."""
+        self._stop_stepping()
+        self._workers.close()
+        self._readers.close()
+        for process in self._processes.values():
+            if isinstance(effects := process.feed, EffectFeed) and isinstance(failure, ClosedError):
+                effects.report_progress()  # the next node's history begins here
+                self._send_effects_now(process, effects)
+            process.connection.close()
+            self._end_feed(process)
+        self._processes = {}
+
+    def _stop_stepping(self) -> None:
+        self._node.after_step = tuple(each for each in self._node.after_step if each != self.step)
+
+    def join(self) -> None:
+        """Wait for requests in progress. Stop the node first, and don't call this in a worker thread."""
+        self._workers.join()
+        self._readers.join()
+
+
+_UNDECODABLE = MsgspecError, ValueError, RecursionError, EncodingError
+
+
+def _invalid(error: Exception) -> WireError:
+    """Return the error that disconnects a process whose message can't be decoded."""
+    return WireError("protocol", f"not a message of this release: {error}")

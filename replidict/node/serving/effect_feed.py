@@ -1,0 +1,669 @@
+"""Sends effects (see `messages.effects`) to the processes that copy only some keys, and answers their queries.
+
+Rules:
+
+1. A write that doesn't concern a process costs nothing for it. Indexes lead from a key, batch, lease or request to the
+   processes that it concerns, and only those are woken.
+2. An update describes one moment, and an answer is part of an update that is at least as new. So changes and answers
+   reach a process in one order.
+3. Nothing piles up for a process that doesn't read. Its changes wait in the node's history, and if that drops them, the
+   process gets its keys again, and its watches are told. It runs one scan at a time, which keeps a reference to each
+   key, but no view of the dict.
+4. Each step does a limited amount of work. The pages of a scan never delay an update.
+5. A process gets the outcomes of the batches that it has sent on this connection, and no others. It resends a batch
+   after reconnecting, and the copy returns the results of the original.
+6. A process that reconnects gets only what has changed since its last update, if the node's history of changes and of
+   deadlines reaches back that far. It is also told again which of its keys have a lease.
+7. A process's revision may be as old as its last ping. If the history has dropped changes since then, a watch "from now
+   on" begins after them, unless the process may have read the older values from its copy after it opened the watch.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import TypeVar
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import LOCK_KEY_MAX, TRANSACT_LOCK, outermost
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import BatchApplied, Changes, Item, KeyChange, Outcome, Refusal, SessionOpened
+from replidict.fsm.size.total import size_of
+from replidict.fsm.state_machine import SETTINGS, StateMachine
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.locks import standing_in
+from replidict.local_copy.watch_history import Interest, Tap
+from replidict.messages import copy_messages as msg
+from replidict.messages import effects as fx
+from replidict.messages.queries import pack_text, unpack_text
+from replidict.node.raft_node import RaftNode
+from replidict.node.serving import chunks
+from replidict.node.serving.chunks import Gathering, Stream, effect_bytes, gather, search_changes
+from replidict.node.serving.feed import Feed
+from replidict.node.serving.pending_queries import PENDING_MAX, PendingQueries
+from replidict.runtime.long_work import paced
+from replidict.runtime.threads import Workers
+from replidict.transport.framing import FrameConnection, WireError
+
+TRANSACT_LOCKS_MAX = 64
+"""How many locks of transactions an update lists. One that doesn't hear of its lock only queues a bit later."""
+
+RETIMED_MAX = 10_000
+"""If a process has not been told of this many new deadlines, it gets all its keys again instead."""
+
+LEASED_MAX = 100_000
+"""If the dict has this many keys with a lease, a process that reconnects gets all its keys again."""
+
+Named = TypeVar("Named")
+
+
+class EffectFeeds:
+    """The feeds of one node, with the indexes of rule 1. Only the node's thread may use it."""
+
+    def __init__(self, node: RaftNode, workers: Workers) -> None:
+        """`workers` answer the queries that may take long."""
+        self.node = node
+        self.workers = workers
+        self.feeds: dict[EffectFeed, None] = {}
+        self.of_outcome: dict[tuple[int, int] | bytes, EffectFeed] = {}
+        """Who waits for a batch, by its session and sequence number, or for a session, by its nonce."""
+        self.of_lease: dict[int, dict[EffectFeed, None]] = {}
+        self.of_request: dict[int, dict[EffectFeed, None]] = {}
+        self.of_prefix: dict[str, dict[EffectFeed, None]] = {}
+        self.of_pin: dict[Hashable, dict[EffectFeed, None]] = {}
+        self.destroyed = 0
+        self.transact_locks: list[str] = []
+
+    def add(self, feed: EffectFeed) -> None:
+        """Begin to serve the feed of a process."""
+        if not self.feeds:
+            self.node.observers += (self,)
+            self._find_transact_locks()
+        self.feeds[feed] = None
+
+    def remove(self, feed: EffectFeed) -> None:
+        """Forget the feed of a process that has gone."""
+        del self.feeds[feed]
+        if not self.feeds:
+            self.node.observers = tuple(each for each in self.node.observers if each is not self)
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Pass an outcome on to the process that waits for it."""
+        if outcome is not None:
+            name = outcome.nonce if isinstance(outcome, SessionOpened) else (outcome.session, outcome.sequence)
+            if (feed := self.of_outcome.get(name)) is not None:
+                feed.on_outcome(name, outcome)
+
+    def on_changes(self, changes: Changes) -> None:
+        """Tell the feeds of the leases, requests and deadlines that have changed."""
+        for row, data in changes.system_rows.items():
+            kind, _, name = row.partition(":")
+            if kind == "lease":
+                for feed in self.of_lease.get(int(name), ()):
+                    feed.on_lease(int(name))
+            elif kind == "series":
+                self.destroyed += data is None
+            elif kind == "lock" and name.startswith(TRANSACT_LOCK):
+                self._note_transact_locks(
+                    [*(each for each in self.transact_locks if each != name), *[name] * bool(data)]
+                )
+        for request in changes.requests:
+            for feed in self.of_request.get(request, ()):
+                feed.on_request(request)
+        for key in changes.retimed:
+            copying = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
+            for feed in chain(self.of_pin.get(key, ()), *copying):
+                feed.on_retimed(key)
+
+    def on_snapshot_installed(self) -> None:
+        """Send everything again, because the entries that led to this state are unknown."""
+        self._find_transact_locks()
+        for feed in self.feeds:
+            feed.begin_again()
+
+    def _find_transact_locks(self) -> None:
+        self._note_transact_locks(self.node.lock_names)
+
+    def _note_transact_locks(self, names: Iterable[str]) -> None:
+        self.transact_locks = [name for name in names if len(name) <= 2 * LOCK_KEY_MAX][-TRANSACT_LOCKS_MAX:]
+
+
+class EffectFeed(Feed):
+    """The effects for one process."""
+
+    def __init__(self, feeds: EffectFeeds, connection: FrameConnection, wake: Callable[[], None]) -> None:
+        """`wake` is called when `send` has something to do."""
+        self._feeds = feeds
+        self._node = feeds.node
+        self._machine = feeds.node.machine
+        self._connection = connection
+        self._wake = wake
+        # What the process has asked for.
+        self._prefixes: tuple[str, ...] = ()
+        self._pins: dict[int, Hashable] = {}
+        self._watches: dict[int, Tap] = {}
+        self._taps: dict[str | int, Tap] = {}  # of the copied keys, by prefix or by the number of the pin
+        self._leases: set[int] = set()
+        self._requests: dict[int, str | None] = {}
+        self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
+        # What the next update must have.
+        self._has_news = True
+        self._has_changes = True  # whether the news is more than replies and the node's progress
+        self._needs_whole = True
+        self._resume: msg.Resume | None = None
+        self._new_prefixes: list[str] = []
+        self._owed_index = 0
+        self._changed_watches: dict[int, bool] = {}  # True for those that are not confirmed yet
+        self._changed_leases: set[int] = set()
+        self._changed_requests: dict[int, None] = {}
+        self._changed_keys: dict[Hashable, None] = {}  # copied keys that have changed without an event
+        self._outcomes: list[fx.Effect] = []
+        # What is being sent.
+        self._update: Stream | None = None
+        self._gatherings: deque[Gathering] = deque()
+        self._index = -1
+        self._copy_changed_at = 0  # the revision of the last update that had changes for the copy
+        self._settings: list[bytes | None] = []
+        self._queries = self._new_queries()
+        feeds.add(self)
+
+    # -- messages from the process ------------------------------------------------------------------------------------
+
+    def subscribe(self, wanted: msg.Subscribe) -> None:
+        """Add to what the process is told."""
+        history = self._node.history
+        feeds = self._feeds
+        history.follow()
+        self._copy(map(unpack_text, wanted.prefixes))
+        if self._index < 0 and wanted.resume is not None:
+            self._resume = wanted.resume
+        self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
+        for number, encoded in wanted.pins:
+            key = canonical_key(encoded)
+            self._pins[number] = key
+            self._taps[number] = Tap(history, Interest(frozenset([key])), self._notify, history.newest, is_watch=False)
+            self._changed_keys[key] = None
+            _add(feeds.of_pin, key, self)
+        for each in wanted.watches:
+            keys = None if each.key is None else frozenset([canonical_key(each.key)])
+            interest = Interest(keys, None if each.prefix is None else unpack_text(each.prefix))
+            wake = partial(self._on_watch, each.number)
+            self._watches[each.number] = Tap(history, interest, wake, self._start_of(each), is_watch=True)
+            self._changed_watches[each.number] = True
+        self._follow(wanted.leases, dict(wanted.requests))
+
+    def _copy(self, prefixes: Iterable[str]) -> None:
+        """Add to the prefixes that the process copies. The next update has their keys."""
+        history = self._node.history
+        added = sorted({*prefixes} - {*self._prefixes})
+        self._prefixes += (*added,)
+        self._new_prefixes += added
+        for prefix in added:
+            interest = Interest(prefix=prefix or None)
+            self._taps[prefix] = Tap(history, interest, self._notify, history.newest, is_watch=False)
+            _add(self._feeds.of_prefix, prefix, self)
+
+    def _start_of(self, watch: msg.Watched) -> int:
+        """Return the revision after which a watch begins (rule 7)."""
+        history = self._node.history
+        if watch.wanted is not None:  # a revision that this node has not reached may be from another cluster
+            return watch.wanted if watch.after < watch.wanted <= history.newest else watch.after
+        is_copy_current = not self._needs_whole and watch.after >= self._copy_changed_at
+        if is_copy_current and not any(tap.has_lost for tap in self._taps.values()):
+            return max(watch.after, history.oldest)
+        return watch.after
+
+    @override
+    def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
+        """Wait for the outcome of a command that the process has sent (rule 5). Returns what is to be sent to the
+        leader, if anything."""
+        name = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
+        leases, requests = cmd.opened_by(() if isinstance(command, cmd.OpenSession) else command.operations)
+        if len(self._sent) + len(self._outcomes) >= PENDING_MAX:
+            raise WireError("protocol", "it sends writes without waiting for the answers")
+        self._sent.setdefault(name, (leases, dict(requests)))
+        self._feeds.of_outcome[name] = self
+        return encoded
+
+    def ask(self, message: msg.AskQuery) -> None:
+        """Accept a query."""
+        self._queries.ask(message)
+
+    def answer_at_once(self, message: msg.AskQuery) -> bool:
+        """The short path for a read of one key: if there is nothing else to report, send an update that has only the
+        answer. Returns False if the query has to go through `ask`."""
+        self._follow_history()
+        if self._has_news or self._update is not None or not self._has_room():
+            return False
+        if (answer := self._queries.look_up(message)) is None:
+            return False
+        self._index = self._machine.applied_index
+        self._send([answer, self._progress(is_whole=False)])
+        return True
+
+    def cancel(self, numbers: Iterable[int]) -> None:
+        """End watches, pins and queries."""
+        unpinned = set()
+        for number in numbers:
+            if (tap := self._watches.pop(number, None) or self._taps.pop(number, None)) is not None:
+                tap.close()
+            if number in self._pins:
+                unpinned.add(self._pins.pop(number))
+            self._changed_watches.pop(number, None)
+            self._queries.cancel(number)
+        for key in unpinned and unpinned.difference(self._pins.values()):
+            _discard(self._feeds.of_pin, key, self)
+
+    @override
+    def end(self) -> None:
+        """Remove this feed from all indexes."""
+        feeds = self._feeds
+        self.cancel([*self._watches, *self._pins])
+        self._queries.end()
+        feeds.remove(self)
+        self._update = None
+        self._gatherings.clear()
+        for prefix in self._prefixes:
+            self._taps.pop(prefix).close()
+            _discard(feeds.of_prefix, prefix, self)
+        for lease in self._leases:
+            _discard(feeds.of_lease, lease, self)
+        for request in self._requests:
+            _discard(feeds.of_request, request, self)
+        for name in self._sent:
+            if feeds.of_outcome.get(name) is self:  # otherwise the process has sent it again on a newer connection
+                del feeds.of_outcome[name]
+
+    # -- news ---------------------------------------------------------------------------------------------------------
+
+    @override
+    def report_progress(self, index: int = 0) -> None:
+        self._owed_index = max(self._owed_index, index, self._machine.applied_index)
+        self._has_news = self._has_news or self._machine.applied_index > self._index
+
+    @property
+    def has_watches(self) -> bool:
+        """Whether the process watches anything."""
+        return bool(self._watches)
+
+    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        """Report the outcome of a command, and follow the leases and requests that it has made."""
+        if isinstance(outcome, SessionOpened):
+            self._outcomes.append(fx.SessionOutcome(outcome.nonce, outcome.session))
+        else:
+            results = outcome.results
+            shown = results.name if isinstance(results, Refusal) else results
+            self._outcomes.append(fx.BatchOutcome(outcome.session, outcome.sequence, shown))
+            if results is Refusal.GAP:  # another copy of the batch may still be on its way
+                self._notify()
+                return
+        del self._feeds.of_outcome[name]
+        leases, requests = self._sent.pop(name)
+        if leases or requests:
+            self._follow(leases, requests)
+        else:
+            self._has_news = True
+            self._wake()
+
+    def on_lease(self, lease: int) -> None:
+        """Report that a lease has changed."""
+        self._changed_leases.add(lease)
+        self._notify()
+
+    def on_request(self, request: int) -> None:
+        """Report that a request was granted or has ended."""
+        self._changed_requests[request] = None
+        self._notify()
+
+    def on_retimed(self, key: Hashable) -> None:
+        """Report that a copied key has a new deadline."""
+        self._changed_keys[key] = None
+        if len(self._changed_keys) > RETIMED_MAX:
+            self._changed_keys = {}
+            self._needs_whole = True
+        self._notify()
+
+    def begin_again(self) -> None:
+        """Send all keys, leases and requests with the next update."""
+        self._needs_whole = True
+        self._notify()
+
+    @override
+    def replace_copy(self) -> None:
+        self._resume = None
+
+    def _on_watch(self, number: int) -> None:
+        if number in self._watches:
+            self._changed_watches.setdefault(number, False)
+            self._notify()
+
+    def _notify(self) -> None:
+        """Have the next update look for changes."""
+        self._has_news = True
+        self._has_changes = True
+        self._wake()
+
+    def _follow(self, leases: list[int], requests: dict[int, str | None]) -> None:
+        self._changed_leases.update(leases)
+        self._changed_requests |= dict.fromkeys(requests)
+        self._requests |= requests
+        self._notify()
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    @override
+    def send(self) -> int:
+        """Do the next piece of work, and return its size, as for `CHUNK_BYTES`."""
+        work = 0
+        if self._gatherings:  # also if the connection is full (rule 3)
+            self._gatherings[0].advance()
+            work += chunks.CHUNK_BYTES
+            if self._gatherings[0].is_done:
+                self._gatherings.popleft()
+        if self._queries.can_scan:
+            self._queries.begin_scan()
+        if self._queries.pages is not None and self._has_room():
+            self._queries.pages, size = self._send_chunk(self._queries.pages)
+            work += size
+        if self._update is None and self._needs_update and self._has_room():
+            self._update = self._begin_update()
+        if self._update is not None and self._has_room():
+            self._update, size = self._send_chunk(self._update)
+            work += size
+        if self._has_work:
+            self._node.engine.needs_replication = True  # a full step is not needed
+        return work
+
+    @property
+    @override
+    def is_idle(self) -> bool:
+        return not (self._has_work or self.waits_for_entries)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether something is being sent or searched that takes more than one call of `send`."""
+        return self._update is not None or self._queries.pages is not None or bool(self._gatherings)
+
+    @property
+    def _has_work(self) -> bool:
+        """Whether `send` can do something now."""
+        sends = self._update is not None or self._queries.pages is not None or self._needs_update
+        return bool(self._gatherings) or self._queries.can_scan or (sends and self._has_room())
+
+    @property
+    def waits_for_entries(self) -> bool:
+        """Whether `send` may have work when more entries are applied, although `wake` is not called."""
+        return self._owed_index > self._index or bool(self._queries.answers)
+
+    @property
+    def _needs_update(self) -> bool:
+        is_owed = self._machine.applied_index >= self._owed_index > self._index
+        return self._has_news or is_owed or bool(self._queries.due())
+
+    def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
+        """Send the next effects of a stream. Returns the stream, or None if it has ended, and the amount of work."""
+        chunk = list[fx.Effect]()
+        size = 0
+        rest = None
+        for effect in stream:
+            size += chunks.CHUNK_BYTES if effect is None else effect_bytes(effect)
+            if effect is not None:
+                chunk.append(effect)
+            if size >= chunks.CHUNK_BYTES:
+                rest = stream
+                break
+        if chunk:
+            self._send(chunk)
+        return rest, size
+
+    def _send(self, effects: list[fx.Effect]) -> None:
+        self._connection.send(msg.encode(msg.Effects(fx.encode_effects(effects))))
+
+    # -- updates ------------------------------------------------------------------------------------------------------
+
+    def _begin_update(self) -> Stream:
+        """Collect everything that the update needs from the present state (rule 2)."""
+        self._follow_history()
+        changes, is_whole = self._take_changes() if self._has_changes else ([], False)
+        replies = [*self._outcomes, *self._queries.take_answers(), self._progress(is_whole)]
+        self._outcomes = []
+        self._has_news = False
+        self._index = self._machine.applied_index
+        return chain(*changes, replies)
+
+    def _take_changes(self) -> tuple[list[Iterable[fx.Effect | None]], bool]:
+        """Return what an update says about keys, watches, leases and requests, and whether that replaces the copy."""
+        self._has_changes = False
+        streams, is_whole = self._keys_of_update()
+        keys = self._changed_keys
+        self._changed_keys = {}
+        streams.append(self._rows([item for key in keys if (item := self._machine.items.get(key)) is not None]))
+        watches = self._changed_watches
+        self._changed_watches = {}
+        streams += self._events(watches)
+        return [*streams, self._lease_states(), [*self._standings()]], is_whole
+
+    def _follow_history(self) -> None:
+        """Have the taps hear of the latest changes."""
+        history = self._node.history
+        if history.waiters.opened:
+            history.follow()
+            history.wake()
+
+    def _pieces_of(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
+        """Take the new pieces of the history for these taps. Returns None if some were dropped."""
+        history = self._node.history
+        taken = [tap.take() for tap in taps if tap.first is not None]
+        firsts = [numbers.start for numbers in taken if numbers is not None]
+        if len(firsts) < len(taken):
+            return None
+        return [*map(history.piece, range(min(firsts, default=history.end), history.end))]
+
+    def _keys_of_update(self) -> tuple[list[Stream], bool]:
+        """Return what an update says about the copied keys, and whether that replaces the copy."""
+        pieces = self._pieces_of(self._taps.values())
+        if self._needs_whole or pieces != [] or self._new_prefixes:
+            self._copy_changed_at = self._machine.revision
+        if self._needs_whole or pieces is None:
+            self._needs_whole = False
+            self._new_prefixes = [*self._prefixes]
+            self._changed_keys = dict.fromkeys(self._pins.values())
+            self._changed_leases |= self._leases
+            self._changed_requests |= dict.fromkeys(self._requests)
+            changes = self._changes_while_away()
+        else:
+            changes = self._changes_of_copy(pieces)
+        streams = [] if changes is None else [changes]
+        if self._new_prefixes:
+            prefixes = outermost(self._new_prefixes)
+            self._new_prefixes = []
+            gathering = gather(self._machine, None if "" in prefixes else [*map(KeyRange, prefixes)], self._gatherings)
+            streams += gathering.wait(), self._rows(gathering.take())
+        return streams, changes is None
+
+    def _changes_while_away(self) -> Stream | None:
+        """Return what a process needs to keep the copy with which it has come, or None if it can't (rule 6)."""
+        resume = self._resume
+        self._resume = None
+        history = self._node.history
+        machine = self._machine
+        if resume is None or not history.oldest <= resume.revision <= machine.revision:
+            return None
+        named = {*resume.prefixes}
+        kept = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in named)
+        retimed = self._node.deadline_history.since(resume.index)
+        if not 0 < len(kept) == len(named) or retimed is None or (leased := _leased_keys(machine)) is None:
+            return None
+        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in named]
+        items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept))
+        unwritten = [item for item in items if item is not None and item.revision <= resume.revision]
+        deadlines = (replace(each, value=b"") if isinstance(each, fx.Row) else each for each in self._rows(unwritten))
+        pieces = [*map(history.piece, range(history.find(resume.revision), history.end))]
+        return chain(self._changes_of_copy(pieces, resume.revision), deadlines)
+
+    def _changes_of_copy(self, pieces: list[Sequence[KeyChange]], after: int = 0) -> Stream:
+        if not pieces:
+            return
+        prefixes = self._prefixes
+        pins = {*self._pins.values()}
+        for change in search_changes(pieces, lambda key: key in pins or fx.is_under(key, prefixes)):
+            if change is None:
+                yield None
+            elif change.revision <= after:
+                continue
+            elif change.value is None:
+                yield fx.Removed(change.key)
+            else:
+                yield from self._rows([Item(change.key, change.value, change.revision, change.position)])
+
+    def _rows(self, items: Iterable[Item]) -> Stream:
+        """Describe copied keys. If a key is written before its row is made, the row has the deadline of that write,
+        which the next update brings."""
+        for item in items:
+            coordination = self._machine.coordination
+            expiring = coordination.leases.expiring.get(item.position)
+            deadline = None if expiring is None else coordination.clock.keys.get(item.position)
+            lease = None if expiring is None else expiring.lease
+            shown = None if lease is None else self._lease_of_row(lease)
+            if lease is not None and lease not in self._leases:
+                yield self._lease_state(lease)
+            wall_ms = 0 if expiring is None else expiring.wall_ms
+            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown, None, wall_ms)
+
+    def _events(self, watches: dict[int, bool]) -> list[Stream]:
+        """Return the events of these watches. They share one list of pieces, because each may need all of them."""
+        history = self._node.history
+        taps = [self._watches[number] for number in watches]
+        taken = [(tap.revision, range(0) if tap.first is None else tap.take()) for tap in taps]
+        first = min((numbers.start for _, numbers in taken if numbers), default=history.end)
+        pieces = [(history.piece(at), history.index_of(at)) for at in range(first, history.end)]
+        oldest = history.oldest
+
+        def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
+            if numbers is None or watches[number]:
+                yield fx.Watching(number, oldest if numbers is None else None)
+            own = [pieces[at - first] for at in numbers or ()]
+            for _, index in own:
+                while index is not None and index.sort_next_block():
+                    yield None
+            candidates = (
+                piece if index is None else map(piece.__getitem__, index.offsets(tap.interest)) for piece, index in own
+            )
+            for each in search_changes(candidates, self._readable(tap.interest.covers)):
+                if each is None or each.revision > after:
+                    yield _event(each, number)
+
+        return [events(number, tap, *each) for number, tap, each in zip(watches, taps, taken, strict=True)]
+
+    def _lease_states(self) -> list[fx.LeaseState]:
+        leases = self._changed_leases
+        self._changed_leases = set()
+        return [*map(self._lease_state, sorted(leases))]
+
+    def _lease_state(self, lease: int) -> fx.LeaseState:
+        """Describe a lease, and follow it for as long as it exists."""
+        deadline = self._machine.coordination.clock.leases.get(lease)
+        if deadline is None:
+            self._leases.discard(lease)
+            _discard(self._feeds.of_lease, lease, self)
+        else:
+            self._leases.add(lease)
+            _add(self._feeds.of_lease, lease, self)
+        return fx.LeaseState(lease, deadline)
+
+    def _standings(self) -> Iterator[fx.Standing]:
+        """Describe the requests that have changed, and follow them for as long as they exist."""
+        requests = self._changed_requests
+        self._changed_requests = {}
+        for request in requests:
+            standing = self._standing(request, self._requests[request])
+            if standing.token is None and not standing.waits:
+                del self._requests[request]
+                _discard(self._feeds.of_request, request, self)
+            else:
+                _add(self._feeds.of_request, request, self)
+            yield standing
+
+    def _progress(self, is_whole: bool) -> fx.Progress:
+        machine = self._machine
+        feeds = self._feeds
+        coordination = machine.coordination
+        locks = machine.coordination.locks
+        settings = [*map(machine.system_rows.encoded.get, SETTINGS)]
+        rows = None
+        if settings != self._settings:
+            self._settings = settings
+            rows = {name: data for name, data in zip(SETTINGS, settings, strict=True) if data is not None}
+        return fx.Progress(
+            index=machine.applied_index,
+            revision=machine.revision,
+            clock=coordination.clock.now,
+            counts=(
+                len(machine.items),
+                len(coordination.leases.open),
+                locks.holders,
+                locks.waiters,
+                coordination.expired,
+                size_of(machine),
+            ),
+            destroyed=feeds.destroyed,
+            transact_locks=feeds.transact_locks,
+            is_whole=is_whole,
+            system_rows=rows,
+        )
+
+    # -- what differs for a process with a token (see `token_feed`) ---------------------------------------------------
+
+    def _new_queries(self) -> PendingQueries:
+        return PendingQueries(self._node, self._feeds.workers, self._gatherings, self._wake)
+
+    def _has_room(self) -> bool:
+        """Whether more may be queued for the process."""
+        return not self._connection.full
+
+    def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
+        """Limit a test of keys to those that the process may read."""
+        return wanted
+
+    def _lease_of_row(self, lease: int) -> int:
+        """Return the number under which the process knows the lease of a copied key."""
+        return lease
+
+    def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
+        return standing_in(self._machine, request, lock_name)
+
+
+def _leased_keys(machine: StateMachine) -> list[Hashable] | None:
+    """Return all keys that have a lease, or None if there are too many to list in one step."""
+    leases = machine.coordination.leases
+    keys = list[Hashable]()
+    for lease in paced(leases.open):
+        keys += leases.keys_of(lease, LEASED_MAX)
+        if len(keys) >= LEASED_MAX:
+            return None
+    return keys
+
+
+def _event(change: KeyChange | None, watch: int) -> fx.WatchEvent | None:
+    if change is None:
+        return None
+    return fx.WatchEvent(
+        change.position, change.key, change.value, change.revision, change.previous, change.kind,
+        change.previous_revision, watch,
+    )  # fmt: skip
+
+
+def _add(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+    index.setdefault(name, {})[feed] = None
+
+
+def _discard(index: dict[Named, dict[EffectFeed, None]], name: Named, feed: EffectFeed) -> None:
+    if (feeds := index.get(name)) is not None:
+        feeds.pop(feed, None)
+        if not feeds:
+            del index[name]

@@ -1,0 +1,740 @@
+"""Handles the requests of clients, in worker threads."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
+from contextlib import closing, nullcontext, suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.calls import tokens
+from replidict.calls.arguments import encoded_key, encoded_pairs, encoded_value, ttl_of
+from replidict.calls.entries import jobs_of
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.operations import ANY_REVISION, PLAIN, Modifiers, Operations
+from replidict.calls.queues import adopting, change_job
+from replidict.calls.value_codec import ValueCodec
+from replidict.errors import AccessDenied, EncodingError, NotCommitted, ReadTimeout, ReplidictError, brief, printable
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.rights import Access, Touch
+from replidict.fsm.queues import decode_job
+from replidict.fsm.values.codec import (
+    Codec,
+    FaithfulCodec,
+    decode,
+    decode_key,
+    decode_untrusted,
+    encode,
+    encode_key,
+    value_of,
+)
+from replidict.fsm.values.custom_codec import labelled
+from replidict.fsm.values.equality import canonical_key
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.dict_copy import DictCopy
+from replidict.local_copy.key_ranges import keys_in_order
+from replidict.local_copy.leases import milliseconds
+from replidict.local_copy.reads import confirm
+from replidict.local_copy.waiting import Waiter, acting_for, run
+from replidict.local_copy.watch_history import Cursor, Found, Interest, from_elsewhere
+from replidict.messages import client_messages as msg
+from replidict.messages.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
+from replidict.messages.failures import pack
+from replidict.messages.peer_messages import AddMember, RemoveMember
+from replidict.node.admin import ClusterAdmin
+from replidict.node.backups import Backups
+from replidict.node.cluster.discovery import answer_to
+from replidict.node.cluster.supersede_notifier import take_notice
+from replidict.node.raft_node import RaftNode
+from replidict.node.relays.codec_relay import RelayedCodec
+from replidict.node.serving.job_details import details_of, importing
+from replidict.node.serving.request_access import check_request
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.long_work import in_parts
+from replidict.runtime.threads import NO_THREAD, Workers, clock
+from replidict.security import check_id, member_of
+from replidict.status import Status, without_digest
+from replidict.storage.atomic_files import remove
+from replidict.storage.backup import not_made
+from replidict.transport.admission import CLIENTS_MAX, Clients, RequestListener, TokenInUse
+from replidict.version import Release
+
+# -- watch streams ----------------------------------------------------------------------------------------------------
+#
+# Streams changes to watching clients. Each watch occupies one thread of the `RequestHandler`.
+#
+# If the events of one command don't fit in a frame, they are sent in several answers. Only the final one has `last`
+# set.
+
+
+PART_BYTES = 256 * 1024
+
+CHECK_INTERVAL = 1.0
+"""How often a watch without changes checks that its client is still connected, and sends it the current revision, in
+seconds."""
+
+Plain = Callable[[bytes, bytes | None], bytes | None]
+
+
+def changes_for(
+    request: WatchRequest,
+    node: DictCopy,
+    waits: Callable[[], bool],
+    plain: Plain,
+    only: Callable[[Hashable], bool] | None,
+    warning: str,
+) -> Generator[EventsAnswer]:
+    """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
+
+    `plain` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
+    revision, so that it can resume from that revision on another node. `only` is as in `Interest`. The `warning`
+    goes into the first answer.
+    """
+    history = node.history
+    woken = SimpleQueue[None]()
+    key = None if request.key is None else frozenset((canonical_key(request.key),))
+    if key is not None and request.prefix is not None:
+        raise ValueError("watch a key or a prefix, not both")
+    told = history.newest if request.after is None else request.after
+    after = told
+    cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), told)
+    reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
+
+    def on_ahead() -> None:
+        reached.append(node.machine.revision)
+        woken.put(None)
+
+    confirming = None
+    if after > node.machine.revision:  # this node may just be lagging behind
+        confirming = confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
+    try:
+        yield EventsAnswer(request.id, told, True, [], warning)
+        check_at = clock() + CHECK_INTERVAL
+        while node.failure is None and waits():
+            if reached:
+                raise from_elsewhere(after, reached[0], history)
+            if (found := cursor.read()) is not None:
+                yield from _parts(request.id, found, plain)
+                cursor.passed(found)
+                told = found.revision
+                continue
+            with suppress(Empty):
+                woken.get(timeout=max(check_at - clock(), 0.0))
+            if clock() >= check_at:
+                check_at = clock() + CHECK_INTERVAL
+                if cursor.read() is None and cursor.revision > told:
+                    told = cursor.revision
+                    yield EventsAnswer(request.id, told, True, [])
+    finally:
+        cursor.close()
+        if confirming is not None:
+            confirming.abandoned = True  # otherwise such reads would pile up while there is no leader
+
+
+def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
+    some: list[EncodedEvent] = []
+    size = 0
+    for change in found.changes:
+        key = change.key
+        event = EncodedEvent(change.kind, key, plain(key, change.value), plain(key, change.previous))
+        length = len(key) + len(event.value or b"") + len(event.previous or b"")
+        if some and size + length > PART_BYTES:
+            yield EventsAnswer(number, found.revision, False, some)
+            some = []
+            size = 0
+        some.append(event)
+        size += length
+    yield EventsAnswer(number, found.revision, True, some)
+
+
+# -- request handler --------------------------------------------------------------------------------------------------
+#
+# Handles the requests of a node's clients in threads, and answers them.
+#
+# Rules:
+#
+# 1. The node's thread answers status requests itself. Worker threads handle all other requests, and pass their answers
+#    to the node's thread, which sends them.
+# 2. Each kind of request has its own pool of threads, so that slow requests don't delay quick ones. A request that
+#    can't start within its timeout is refused.
+# 3. Keys, values and addresses are checked in the same way as the arguments of `ReplicatedDict`.
+# 4. If a client disconnects, its requests end within their timeouts. If the node stops, all requests end.
+# 5. Each access token has pools of its own, so its holder can only delay itself. Its requests are checked by
+#    `request_access`, and listings show only what it may read.
+
+
+logger = Logger(__name__)
+
+POOLS: dict[msg.Pool, int] = {"waits": 16, "changes": 4, "looks": 4, "lists": 4, "copies": 2, "watches": CLIENTS_MAX}
+"""The maximum number of threads for each kind of request:
+
+- `waits`: requests that wait for a majority, including all linearizable reads
+- `changes`: changes to the cluster's members
+- `looks`: requests that are answered quickly from this node's memory
+- `lists`: listings of keys
+- `copies`: backups, exports and listings of jobs
+- `watches`: requests to watch the dict
+"""
+
+TOKEN_POOLS: dict[msg.Pool, int] = {"waits": 8, "changes": 1, "looks": 2, "lists": 2, "copies": 1, "watches": 32}
+"""The same for the requests of one token."""
+
+FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
+PIECE_BYTES = 256 * 1024
+KEYS_BYTES = 64 * 1024
+
+CONVERTED_MAX = 256 * 1024
+"""Larger values are converted for a custom codec one at a time, because they can be many times larger when decoded."""
+
+ASKED = "asked-"
+"""Backups for clients are written to temporary files whose names begin with this."""
+
+
+T = TypeVar("T")
+
+
+def remove_unsent_backups(directory: Path) -> None:
+    """Remove what an earlier process has left, if it was killed during a backup."""
+    for left in directory.glob(f"{ASKED}*"):
+        remove(left)
+
+
+class _Call(NamedTuple):
+    """The client that has made a request, the time at which the request's timeout expires, the client's token, and the
+    pools for its requests."""
+
+    client: int
+    deadline: float
+    token: TokenInUse | None
+    pools: dict[msg.Pool, Workers]
+
+    @property
+    def left(self) -> float:
+        return max(self.deadline - clock(), 0.0)
+
+    def allows(self, touch: Touch) -> bool:
+        return self.token is None or self.token.access.allows(touch)
+
+    def only(self, prefix: str) -> tuple[str, ...] | None:
+        """Return the prefixes of what the client may read under this prefix, or None if it may read all of that."""
+        if self.token is None or self.token.access.may_read(prefix):
+            return None
+        return self.token.access.visible(prefix)
+
+    def warning(self, prefix: str) -> str:
+        return "" if self.token is None else self.token.access.listing_warning(prefix)
+
+
+class _Verbatim:
+    """A codec for values that are already encoded."""
+
+    def encode(self, value: bytes, /) -> bytes:
+        return value
+
+    decode = encode
+
+
+class _Values(NamedTuple):
+    """How the values of a request are stored: the result of `decode` is passed to `operations` or `codec`."""
+
+    decode: Callable[[bytes], Any]
+    codec: Codec
+    operations: Operations[Any, Any]
+
+
+Handler = Callable[[Any, _Call], Answer | Iterator[Answer] | None]
+"""Handles a request. Returns its answer, its partial answers, or None if it has no result."""
+
+
+class RequestHandler(RequestListener):
+    """Handles the requests of one node's clients. Only the node's thread may call `on_request` and
+    `on_over`. Any thread may call `close` and `join`."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        clients: Clients,
+        cluster: ClusterAdmin,
+        backups: Backups,
+        codec: Codec,
+        directory: Path,
+        status: Callable[[], Status],
+    ) -> None:
+        """`directory` is the node's directory, and `status` returns the node's status."""
+        self._node = node
+        self._clients = clients
+        self._cluster = cluster
+        self._backups = backups
+        if not isinstance(codec, RelayedCodec):  # the programs behind a relay handle the labels
+            codec = labelled(codec, node.machine.is_fully_labelled)
+        self._codec = codec
+        self._directory = directory
+        self._status = status
+        self._options = node.engine.state.options
+        self._operations: Operations[Any, Any] = Operations(
+            node, Keyspace(node, self._options), ValueCodec(codec, self._options)
+        )
+        self._decoded = _Values(decode, codec, self._operations)
+        values = ValueCodec(_Verbatim(), self._options)
+        self._of_tokens = _Values(self._stored, values.codec, Operations(node, Keyspace(node, self._options), values))
+        self._converting = threading.Lock()
+        self._pools = self._new_pools(POOLS)
+        self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
+        self._is_closed = False
+        self._handlers: dict[type, Handler] = {
+            msg.GetRequest: self._get,
+            msg.SetRequest: self._set,
+            msg.AddRequest: partial(self._set, if_absent=True),
+            msg.ReplaceRequest: lambda request, call: self._set(request, call, if_revision=request.revision),
+            msg.SetWithTtlRequest: self._set_with_options,
+            msg.SetFencedRequest: self._set_with_options,
+            msg.SetManyRequest: self._set_many,
+            msg.IncrementRequest: self._increment,
+            msg.DeleteRequest: self._delete,
+            msg.DeleteIfRequest: lambda request, call: self._delete(request, call, request.revision),
+            msg.DeletePrefixRequest: self._delete_prefix,
+            msg.ListKeysRequest: self._keys,
+            msg.ListEntriesRequest: self._entries,
+            msg.CheckEntriesRequest: self._check_entries,
+            msg.CheckAccessRequest: lambda request, call: None,
+            msg.ExportRequest: self._export,
+            msg.WatchRequest: self._watch,
+            msg.GetLimitsRequest: self._limits,
+            msg.GetLocksRequest: self._locks,
+            msg.BreakLockRequest: self._break_lock,
+            msg.ListQueuesRequest: self._queues,
+            msg.ListJobsRequest: self._jobs,
+            msg.ChangeJobRequest: self._change_job,
+            msg.GetMembersRequest: self._members,
+            msg.ListProgramsRequest: lambda request, _: msg.ProgramsAnswer(request.id, cluster.programs()),
+            msg.AddPeerRequest: self._add_peer,
+            msg.RemovePeerRequest: self._remove_peer,
+            msg.TransferRequest: self._transfer,
+            msg.JoinRequest: self._admit,
+            msg.RepairRequest: self._repair,
+            msg.DiscoverRequest: lambda request, _: node.call_and_wait(partial(answer_to, request, node)),
+            msg.SupersedeRequest: lambda request, _: take_notice(node, request),
+            msg.BackupRequest: self._backup,
+            msg.CreateTokenRequest: self._create_token,
+            msg.ListTokensRequest: self._list_tokens,
+            msg.RevokeTokenRequest: self._revoke_token,
+        }
+        clients.serve_with(self)
+
+    @override
+    def access_of(self, token_id: str) -> Access | None:
+        token = self._node.machine.coordination.tokens.by_id.get(token_id)
+        return None if token is None else token.access
+
+    def _new_pools(self, sizes: dict[msg.Pool, int]) -> dict[msg.Pool, Workers]:
+        return {name: Workers(f"replidict {self._node.engine.address} {name}", most) for name, most in sizes.items()}
+
+    def _pools_of(self, token: TokenInUse | None) -> dict[msg.Pool, Workers]:
+        if token is not None and token.id not in self._token_pools:
+            used = {
+                token_id: pools
+                for token_id, pools in self._token_pools.items()
+                if not all(pool.is_unused for pool in pools.values())
+            }
+            self._token_pools = used | {token.id: self._new_pools(TOKEN_POOLS)}
+        # Check `_is_closed` last, because `close` may have missed the new pools. The main pools then refuse all work.
+        return self._pools if token is None or self._is_closed else self._token_pools[token.id]
+
+    def _all_pools(self) -> list[Workers]:
+        return [pool for pools in (self._pools, *self._token_pools.values()) for pool in pools.values()]
+
+    @override
+    def on_request(self, client: int, request: Request) -> None:
+        """Answer a status request at once. Pass any other request to a worker thread."""
+        token = self._clients.token_of(client)
+        if isinstance(request, msg.GetStatusRequest):
+            status = self._node.status_for(self._clients.release_of(client), self._status())
+            self._end(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
+        elif not self._put(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
+            self._end(client, _failed(request, ReplidictError(NO_THREAD)))
+
+    @override
+    def on_over(self, client: int, request: Request) -> None:
+        """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
+        handling it."""
+        if any(pool.withdraw((client, request.id)) for pool in self._all_pools()):
+            self._end(client, self._too_late(request))
+
+    def _end(self, client: int, answer: Answer) -> None:
+        """Send the final answer to a request. Only the node's thread may call this."""
+        self._clients.answer(client, answer.id, self._clients.frame(answer), True)
+
+    def _too_late(self, request: Request) -> msg.FailedAnswer:
+        kind = NotCommitted if isinstance(request, msg.WriteRequest) else ReadTimeout
+        why = f"{self._node.engine.address} was too busy to begin within {request.timeout:g} s"
+        return _failed(request, kind(why))
+
+    def _put(self, request: Request, call: _Call) -> bool:
+        pool = call.pools["waits" if getattr(request, "linearizable", False) else request.pool]
+        return pool.put((call.client, request.id), partial(self._serve, request, call))
+
+    def close(self) -> None:
+        """Drop the queued requests, and accept no new ones. Requests in progress end when the node has stopped."""
+        for pool in self._pools.values():
+            pool.close()
+        self._is_closed = True
+        for pool in self._all_pools():
+            pool.close()
+
+    def join(self) -> None:
+        """Wait for requests in progress. Stop the node first."""
+        for pool in self._all_pools():
+            pool.join()
+
+    # -- in a thread of a pool ----------------------------------------------------------------------------------------
+
+    def _serve(self, request: Request, call: _Call) -> None:
+        if not call.left and request.timeout:
+            self._send(call.client, self._too_late(request))
+            return
+        acting_for.set(None if call.token is None else call.token.id)
+        try:
+            with closing(self._answers(request, call)) as answers:
+                for answer in answers:
+                    if not self._send(call.client, answer):
+                        return
+        except (ReplidictError, ValueError) as error:
+            if isinstance(error, AccessDenied) and call.token is not None:
+                with suppress(ReplidictError):  # the node has stopped
+                    self._node.call_and_wait(partial(self._node.log_refusal, call.token.access.name, str(error)))
+            self._send(call.client, _failed(request, error))
+        except Exception:
+            logger.exception("%s: could not do what a client asked", self._node.engine.address)
+            self._send(call.client, _failed(request, ReplidictError("an internal error of this node: see its log")))
+
+    def _send(self, client: int, answer: Answer) -> bool:
+        """Send an answer once there is room in the client's buffer. Returns False if the client has disconnected or the
+        node has stopped."""
+        framed = self._clients.frame(answer)
+        last = not isinstance(answer, msg.PartialAnswer)
+        while True:
+            try:
+                done = self._node.call_and_wait(lambda: self._clients.answer(client, answer.id, framed, last))
+            except ReplidictError:
+                return False
+            if done != "full":
+                return done == "sent"
+            time.sleep(FULL_PAUSE)
+
+    def _answers(self, request: Request, call: _Call) -> Generator[Answer]:
+        """Handle a request, and yield its answers."""
+        if call.token is not None:
+            check_request(call.token.access, request, self._options)
+        if isinstance(request, msg.Listing) and request.linearizable:
+            # Only wait here. The listing itself may be long, so it belongs in its own pool.
+            run(self._node, Waiter.read_barrier, call.left)
+            if not self._put(replace(request, linearizable=False), call):
+                raise ReplidictError(NO_THREAD)
+            return
+        result = self._handlers[type(request)](request, call)
+        if not isinstance(result, Iterator):
+            yield result or msg.DoneAnswer(request.id)
+            return
+        yield from result
+        if isinstance(request, msg.Listing | msg.ExportRequest):
+            yield msg.DoneAnswer(request.id, call.warning(request.prefix))
+        elif not isinstance(request, WatchRequest):  # a watch is never done
+            yield msg.DoneAnswer(request.id)
+
+    # -- the dict -----------------------------------------------------------------------------------------------------
+
+    def _get(self, request: msg.GetRequest, call: _Call) -> Answer:
+        key = decode_key(request.key)
+        encoded_key(key, self._options)  # raises an error for an invalid key
+        if request.linearizable:
+            run(self._node, Waiter.read_barrier, call.left)
+        self._node.await_copy(call.left)
+        item = self._node.machine.find(key)
+        if item is None:
+            return msg.ValueAnswer(request.id, None, 0)
+        return msg.ValueAnswer(request.id, self._plain(request.key, item.value), item.revision)
+
+    def _set(
+        self,
+        request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest | msg.SetFencedRequest,
+        call: _Call,
+        modifiers: Modifiers = PLAIN,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+    ) -> Answer:
+        values = self._values(call)
+        key = decode_key(request.key)
+        value = values.decode(request.value)
+        operations = values.operations
+        if if_absent:
+            return msg.ConditionAnswer(request.id, run(self._node, operations.add, key, value, modifiers, call.left))
+        if if_revision is not None:
+            return msg.ConditionAnswer(
+                request.id, run(self._node, operations.replace, key, value, if_revision, modifiers, call.left)
+            )
+        revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.left)
+        return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
+
+    def _values(self, call: _Call) -> _Values:
+        return self._decoded if call.token is None else self._of_tokens
+
+    def _stored(self, data: bytes) -> bytes:
+        """Return what to store for a token's value. It is decoded only for a custom codec (see `is_value`)."""
+        if not data:
+            raise EncodingError("an entry without bytes is not a value")
+        if isinstance(self._codec, FaithfulCodec):
+            return data
+        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
+            return encoded_value(decode(data), self._codec, self._options)
+
+    def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
+        fence = (request.lock, request.token) if isinstance(request, msg.SetFencedRequest) else None
+        modifiers = Modifiers(None if request.ttl is None else milliseconds(ttl_of(request.ttl)), fence=fence)
+        return self._set(request, call, modifiers, request.if_absent, request.if_revision)
+
+    def _delete(
+        self, request: msg.DeleteRequest | msg.DeleteIfRequest, call: _Call, revision: int = ANY_REVISION
+    ) -> Answer:
+        held = run(self._node, self._operations.delete, decode_key(request.key), revision, call.left)
+        return msg.ConditionAnswer(request.id, held)
+
+    def _delete_prefix(self, request: msg.DeletePrefixRequest, call: _Call) -> Answer:
+        count = run(
+            self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), call.left
+        )
+        return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
+
+    def _limits(self, request: msg.GetLimitsRequest, call: _Call) -> Answer:
+        return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
+
+    def _watch(self, request: WatchRequest, call: _Call) -> Iterator[Answer]:
+        waits = partial(self._clients.waits, call.client, request.id)
+        only = None if call.token is None else partial(self._may_read_now, call.token.id)
+        return changes_for(request, self._node, waits, self._plain, only, call.warning(request.prefix or ""))
+
+    def _may_read_now(self, token_id: str, key: Hashable) -> bool:
+        """A token may get more rights during a watch."""
+        return (access := self.access_of(token_id)) is not None and access.may_read(key)
+
+    def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
+        key = decode_key(request.key)
+        by = decode_untrusted(request.by)
+        default = decode_untrusted(request.default)
+        try:
+            total = run(self._node, self._operations.increment, key, by, default, call.left)
+        except (TypeError, OverflowError) as error:
+            if isinstance(error, ReplidictError):
+                raise
+            raise ReplidictError(str(error)) from error
+        return msg.SumAnswer(request.id, encode(total))
+
+    def _plain(self, key: bytes, data: bytes | None) -> bytes | None:
+        """Re-encode a stored value with the package's own codec, because clients don't have the program's codec."""
+        if data is None or isinstance(self._codec, FaithfulCodec):
+            return data
+        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
+            return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
+
+    def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
+        run(self._node, Waiter.read_barrier, call.left)
+        for entry in msg.decode_entries(request.entries):
+            key = decode_key(entry.key)
+            item = self._node.machine.find(key)
+            if item is not None and self._plain(entry.key, item.value) != entry.value:
+                raise ReplidictError(
+                    f"{brief(key)} is numbered like a job or an entry of a stream, and has another value here: import "
+                    "the file with --prefix, or delete the keys that are here. Nothing was changed"
+                )
+
+    def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
+        entries = msg.decode_entries(request.entries)
+        values = self._values(call)
+        pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
+        encoded = encoded_pairs(pairs, values.codec, self._options)
+        operation: cmd.Operation = cmd.Update(encoded)
+        jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
+        for prefix in dict.fromkeys(job.prefix for job in jobs):
+            run(self._node, adopting, prefix, True, call.left)
+        if jobs or any(entry.ttl is not None for entry in entries):
+            writes: list[cmd.Write] = []
+            for (key, value), entry in zip(encoded, entries, strict=True):
+                ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
+                wall_ms = entry.wall_ms if self._node.keeps_wall_deadlines else 0
+                writes.append(Modifiers(ttl_ms, wall_ms=wall_ms).storing(key, value))
+            operation = cmd.Transact([], [*writes, *jobs])
+        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.left)
+        return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
+
+    def _listed(self, request: msg.Listing, call: _Call) -> Iterator[bytes]:
+        """Return the encoded keys that a client has asked for."""
+        self._node.await_copy(request.timeout)
+        after = None if request.after is None else decode_key(request.after)
+        behind = after if type(after) is str else request.after
+        only = call.only(request.prefix)
+        left = request.limit
+        for prefix in [request.prefix] if only is None else only:
+            texts, others = keys_in_order(self._node.machine, prefix, behind, left)
+            yield from chain(map(encode_key, texts), others)
+            left -= len(texts)
+
+    def _keys(self, request: msg.ListKeysRequest, call: _Call) -> Iterator[Answer]:
+        return _keys_answers(request, self._listed(request, call))
+
+    def _entries(self, request: msg.ListEntriesRequest, call: _Call) -> Iterator[Answer]:
+        found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request, call))
+        entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
+        for part in in_parts(entries, size_of, PIECE_BYTES):
+            yield msg.EntriesAnswer(request.id, part)
+
+    def _export(self, request: msg.ExportRequest, call: _Call) -> Iterator[Answer]:
+        run(self._node, Waiter.read_barrier, call.left)
+        machine = self._node.machine
+        # Copy the keys, deadlines and jobs together, in the node's thread, so that no command is applied in between.
+        pairs, leases, rows, now = self._node.look(
+            lambda: (
+                machine.pairs(),
+                machine.coordination.leases.copy(),
+                machine.system_rows.encoded.copy(),
+                self._node.cluster_clock.now(),
+            )
+        )
+
+        only = call.only(request.prefix)
+        wanted = request.prefix if only is None else only
+
+        def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
+            for number, (where, item) in enumerate(pairs, 1):
+                if wanted != "" and not (type(where) is str and where.startswith(wanted)):
+                    continue
+                deadline = leases.deadline(item.position)
+                if deadline is None or deadline > now:
+                    ttl = None if deadline is None else (deadline - now) / 1000
+                    row = rows.get(f"job:{item.position}")
+                    job = None if row is None else details_of(decode_job(row), now)
+                    wall_ms = leases.wall_deadline(item.position)
+                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job, wall_ms)
+
+        for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
+            yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))
+
+    # -- locks and queues ----------------------------------------------------------------------------------------------
+
+    def _locks(self, request: msg.GetLocksRequest, call: _Call) -> Answer:
+        locks = [lock for lock in self._node.lock_infos() if call.allows(Touch("lock", lock.name, writes=False))]
+        return msg.LocksAnswer(request.id, locks)
+
+    def _break_lock(self, request: msg.BreakLockRequest, call: _Call) -> Answer:
+        held = run(self._node, self._operations.break_lock, request.name, request.token, call.left)
+        return msg.ConditionAnswer(request.id, held)
+
+    def _change_job(self, request: msg.ChangeJobRequest, call: _Call) -> Answer:
+        change = (cmd.RetryJob if request.change == "retry" else cmd.CancelJob)(request.prefix, request.number)
+        return msg.ConditionAnswer(request.id, run(self._node, change_job, change, call.left))
+
+    def _queues(self, request: msg.ListQueuesRequest, call: _Call) -> Iterator[Answer]:
+        prefixes = sorted(self._node.machine.coordination.queues.indexes.copy())
+        shown = (each for each in prefixes if call.allows(Touch("entries", each, writes=False)))
+        return _keys_answers(request, map(encode_key, shown))
+
+    def _jobs(self, request: msg.ListJobsRequest, call: _Call) -> Iterator[Answer]:
+        run(self._node, Waiter.read_barrier, call.left)
+        now = self._node.cluster_clock.now()
+        entries = (
+            msg.EncodedEntry(item.key, self._plain(item.key, item.value), None, details_of(job, now))
+            for job, item in jobs_of(self._node, request.prefix, request.state)
+        )
+        for part in in_parts(entries, size_of, PIECE_BYTES):
+            yield msg.EntriesAnswer(request.id, part)
+
+    # -- the cluster --------------------------------------------------------------------------------------------------
+
+    def _members(self, request: msg.GetMembersRequest, call: _Call) -> Answer:
+        members, delays = self._cluster.members_and_delays()
+        shown = members if call.token is None else map(without_digest, members)
+        return msg.MembersAnswer(request.id, list(shown), delays)
+
+    def _add_peer(self, request: msg.AddPeerRequest, call: _Call) -> None:
+        self._cluster.change(AddMember(member_of(request.address), request.voter), call.left)
+
+    def _remove_peer(self, request: msg.RemovePeerRequest, call: _Call) -> None:
+        self._cluster.change(RemoveMember(member_of(request.address), request.force), call.left)
+
+    def _transfer(self, request: msg.TransferRequest, call: _Call) -> None:
+        self._cluster.hand_over(None if request.to is None else member_of(request.to), call.left)
+
+    def _admit(self, request: msg.JoinRequest, call: _Call) -> Answer:
+        check_id("node_id", request.node_id)
+        member_of(request.address)
+        address = request.address.lower()  # not normalized: a directory of release 0.2.0 keeps its own spelling
+        release = Release(request.level, printable(request.version))
+        if (too_old := self._node.feature_level.too_old(address, release)) is not None:
+            raise ReplidictError(too_old)
+        admitted = self._cluster.admit(address, request.node_id, request.voter, call.left, request.voter_count)
+        members = admitted.stored()
+        return msg.JoinedAnswer(
+            request.id, self._node.store.member.identity.cluster_id, admitted.index,
+            members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
+        )  # fmt: skip
+
+    def _repair(self, request: msg.RepairRequest, call: _Call) -> Answer:
+        question = request.question
+        check_id("new_id", question.new_id)
+        member_of(question.address)
+        self._cluster.check_address(question.address)
+        return msg.RepairAnswer(
+            request.id, self._node.call_and_wait(partial(self._node.repair_coordinator.answer, question))
+        )
+
+    # -- access tokens ------------------------------------------------------------------------------------------------
+
+    def _create_token(self, request: msg.CreateTokenRequest, call: _Call) -> None:
+        made = tokens.creation(
+            request.name, request.token_id, request.verifier, request.read, request.write, request.ttl
+        )
+        run(self._node, tokens.add, made, call.left)
+
+    def _list_tokens(self, request: msg.ListTokensRequest, call: _Call) -> Answer:
+        return msg.TokensAnswer(request.id, list(run(self._node, tokens.listed, call.left)))
+
+    def _revoke_token(self, request: msg.RevokeTokenRequest, call: _Call) -> Answer:
+        return msg.ConditionAnswer(request.id, run(self._node, tokens.revoke, request.name, call.left))
+
+    # -- backups ------------------------------------------------------------------------------------------------------
+
+    def _backup(self, request: msg.BackupRequest, call: _Call) -> Iterator[Answer]:
+        def look_up() -> None:
+            if not self._clients.waits(call.client, request.id):
+                raise ReplidictError("the client has disconnected")
+
+        file = self._backups.scratch_directory() / f"{ASKED}{secrets.token_hex(4)}"
+        try:
+            total = self._backups.write(file, file, look_up).size
+            with file.open("rb") as opened:
+                while piece := opened.read(PIECE_BYTES):
+                    yield msg.PieceAnswer(request.id, total, piece)
+        except OSError as error:
+            raise not_made(file, error) from error
+        finally:
+            remove(file)
+
+
+def _failed(request: Request, error: Exception) -> msg.FailedAnswer:
+    return msg.FailedAnswer(request.id, *pack(error))
+
+
+def _keys_answers(request: Request, keys: Iterable[bytes]) -> Iterator[Answer]:
+    return (msg.KeysAnswer(request.id, part) for part in in_parts(keys, len, KEYS_BYTES))
+
+
+def size_of(entry: msg.EncodedEntry) -> int:
+    """Return the approximate size of an entry in an answer, in bytes."""
+    return entry.size + 8

@@ -1,0 +1,446 @@
+"""`TokenFeed`: the effects for a process that has connected with an access token, and so is not trusted.
+
+Rules:
+
+1. The process is told only what its token may read, and only of its token's sessions, leases and requests. The lease of
+   a copied key gets another number if it is not the token's (see `calls.token_answers`).
+2. The state machine decides what a batch may do, by the token of its session. So the node must only make sure that the
+   session is that of the connection's token. A session never changes its owner, and its number is never used again.
+3. Commands are encoded anew, because nodes judge log entries by their first bytes. An operation with a key or value
+   that no program could have encoded is replaced, so that it doesn't reach the log.
+4. All processes of a token share an `Allowance` for what they make the node hold. One that asks for more is
+   disconnected. Nothing is given back to the allowance until the process has read the answer.
+5. A full connection may hold several large values. So while a token has `BACKLOGS_MAX` of them, its other processes get
+   no effects. Those that have been full for `STALLED` seconds are then disconnected.
+6. The process chooses the ids of its leases and requests, and can make them collide in a hash table. So it may add at
+   most `IDS_MAX` between two updates, besides those of its first subscription.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from itertools import accumulate, chain, count
+from math import inf
+from time import thread_time
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from replidict.calls.token_answers import answer_for, check_query
+from replidict.errors import AccessDenied, EncodingError, ReadTimeout
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.guard import QUERY_KEYS_MAX, TOO_MANY_KEYS, lease_of, result_bytes
+from replidict.fsm.access.rights import Access, Touch
+from replidict.fsm.access.tokens import TokenRecord
+from replidict.fsm.access.touches import LONG_KEY, is_slow_key, key_touch
+from replidict.fsm.access.work import BATCH_WORK, count_keys, work_of
+from replidict.fsm.outcomes import BatchApplied, Refusal, SessionOpened
+from replidict.fsm.values.codec import LABEL, decode_key, encode_key
+from replidict.fsm.values.decoding import has_more_parts
+from replidict.messages import copy_messages as msg
+from replidict.messages import effects as fx
+from replidict.messages.queries import Find, Query, pack_text, unpack_text
+from replidict.node.serving.chunks import EFFECT_BYTES, Stream
+from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds
+from replidict.node.serving.pending_queries import PendingQueries
+from replidict.node.serving.token_holders import IDS_MAX, QUERY_PARTS, is_value
+from replidict.options import Options
+from replidict.runtime.long_work import paced
+from replidict.transport.framing import FrameConnection, WireError
+
+ALLOWANCE_BYTES = 256 * 1024 * 1024
+"""How much memory the watches, queries, unanswered writes and unread results of one token may take on a node."""
+
+WATCHES_MAX = 10_000
+"""How many watches, registrations and copied prefixes one process may have."""
+
+BATCHES_MAX = 64
+"""How many batches of one process may wait for their outcome, or have an outcome that it has not read."""
+
+ITEM_BYTES = 2048
+"""What a watch, pin or query counts as."""
+
+DECODED = 16
+"""How many times larger a query may be in memory than in its message."""
+
+BACKLOGS_MAX = 16
+STALLED = 5.0
+
+NONCE_BYTES = 16
+
+SEARCH_SHARE = 0.5
+"""The node's thread checks the ranges that transactions have read. One token gets this share of its time for that."""
+
+SEARCH_BURST = 2.0
+"""How many seconds in a row one token gets for those checks."""
+
+
+class Allowance:
+    """How many bytes the processes of one token make a node hold (rule 4)."""
+
+    def __init__(self) -> None:
+        self.used = 0
+        self.searches_paid_at = -inf
+        """When the time that the node has spent on the token's ranges is within `SEARCH_SHARE` again."""
+        self.backlogs: dict[FrameConnection, float] = {}
+        """The connections that may still be full, each with the time at which it became so (rule 5)."""
+
+
+class TokenQueries(PendingQueries):
+    """The queries of one process with a token."""
+
+    access: Access
+    allowance: Allowance
+
+    @override
+    def ask(self, message: msg.AskQuery) -> None:
+        if has_more_parts(message.query, QUERY_PARTS):
+            self._finish(self._failed(message.number, ValueError(TOO_MANY_KEYS)))
+        else:
+            super().ask(message)
+
+    @override
+    def _visible(self, prefix: str | None) -> Sequence[str] | None:
+        return None if prefix is None and self.access.reads_all else self.access.visible(prefix or "")
+
+    @override
+    def _check(self, query: Query) -> None:
+        super()._check(query)
+        try:
+            check_query(self.access, query)
+        except AccessDenied as error:
+            self._node.log_refusal(self.access.name, str(error))
+            raise
+
+    @override
+    def _answer_to(self, query: Query) -> fx.Answer:
+        if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
+            return answer_for(self.access, self._node, query)
+        allowance = self.allowance
+        began = self._node.engine.clock()
+        if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
+            raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
+        spent = thread_time()
+        try:
+            return answer_for(self.access, self._node, query)
+        finally:
+            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + (thread_time() - spent) / SEARCH_SHARE
+
+
+class TokenFeed(EffectFeed):
+    """The effects for one process with a token."""
+
+    _queries: TokenQueries
+
+    def __init__(
+        self,
+        feeds: EffectFeeds,
+        connection: FrameConnection,
+        wake: Callable[[], None],
+        token: TokenRecord,
+        allowance: Allowance,
+    ) -> None:
+        super().__init__(feeds, connection, wake)
+        self._token = token
+        self._access = token.access
+        self._allowance = allowance
+        self._options = feeds.node.engine.state.options
+        self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
+        self._has_subscribed = False
+        self._wanted: tuple[str, ...] = ()  # the prefixes that the process would copy if it could read them
+        self._new_ids = 0  # since the last update (rule 6)
+        self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
+        self._next_alias = count(-1, -1).__next__
+        self._queries.allowance = allowance
+        self._grant_rights()
+
+    @override
+    def _new_queries(self) -> TokenQueries:
+        return TokenQueries(self._node, self._feeds.workers, self._gatherings, self._wake)
+
+    # -- rights -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the first update has been made."""
+        return self._index >= 0
+
+    def widen(self, token: TokenRecord) -> None:
+        """Use a later version of the token, which has lost no right, from the next update on."""
+        self._token = token
+        self._notify()
+
+    def _grant_rights(self) -> None:
+        """Tell the process what it may do, and copy what it may now read."""
+        access = self._token.access
+        self._access = access
+        self._queries.access = access
+        self._connection.send(msg.encode(msg.Granted(access.name, access.read, access.write, self._token.generation)))
+        self._copy(access.visible(*self._wanted))
+
+    # -- the allowance ------------------------------------------------------------------------------------------------
+
+    def _charge(self, name: Hashable, size: int) -> None:
+        self._charges[name] = self._charges.get(name, 0) + size
+        self._allowance.used += size
+
+    def _refund(self, name: Hashable) -> int:
+        size = self._charges.pop(name, 0)
+        self._allowance.used -= size
+        return size
+
+    def _ask_for(self, name: Hashable, size: int) -> None:
+        if self._allowance.used + size > ALLOWANCE_BYTES:
+            raise self._too_much(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
+        self._charge(name, size)
+
+    def _count_ids(self, more: int) -> None:
+        """Enforce rule 6."""
+        self._new_ids += more
+        if self._new_ids > IDS_MAX:
+            raise self._too_much("a process asks for leases, locks or jobs without waiting for the answers")
+
+    def _too_much(self, why: str) -> WireError:
+        text = f"the token {self._access.name!r} has exceeded a limit: {why}"
+        self._node.log_refusal(self._access.name, text)
+        return WireError("protocol", text)
+
+    @override
+    def _has_room(self) -> bool:
+        """Enforce rule 5."""
+        if self._connection.full or self._connection.dead:
+            return False
+        backlogs = self._allowance.backlogs
+        if len(backlogs) >= BACKLOGS_MAX:
+            for connection, since in [*backlogs.items()]:
+                if connection.full and not connection.dead and self._node.engine.clock() >= since + STALLED:
+                    self._too_much("a process doesn't read, and holds up the token's other processes")
+                    connection.close()
+                if connection.dead or not connection.full:
+                    del backlogs[connection]
+        return len(backlogs) < BACKLOGS_MAX
+
+    @override
+    def _send(self, effects: list[fx.Effect]) -> None:
+        super()._send(effects)
+        if self._connection.full:
+            self._allowance.backlogs[self._connection] = self._node.engine.clock()
+
+    @property
+    @override
+    def waits_for_entries(self) -> bool:
+        """Nothing calls `wake` when another connection of the token has room again."""
+        return super().waits_for_entries or len(self._allowance.backlogs) >= BACKLOGS_MAX
+
+    # -- messages from the process ------------------------------------------------------------------------------------
+
+    @override
+    def subscribe(self, wanted: msg.Subscribe) -> None:
+        numbers = [*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)]
+        if len({*numbers}) < len(numbers):
+            raise ValueError("two watches or pins have the same number")
+        if self._has_subscribed:
+            self._count_ids(len(wanted.leases) + len(wanted.requests))
+        self.cancel(numbers)
+        keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
+        if count_keys(keys) > QUERY_KEYS_MAX:
+            raise self._too_much("a process watches too many long keys that are not str")
+        if len(self._watches) + len(self._pins) + len(numbers) + len(wanted.prefixes) > WATCHES_MAX:
+            raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
+        followed = len(wanted.leases) + len(wanted.requests)
+        self._ask_for("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
+        sizes = {number: len(key) for number, key in wanted.pins}
+        sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
+        if max(chain(sizes.values(), map(len, wanted.prefixes)), default=0) > self._options.max_key_bytes:
+            raise ValueError("a key or prefix is too long")
+        prefixes: tuple[str, ...] = ()
+        if not self._has_subscribed:
+            self._wanted = (*map(unpack_text, wanted.prefixes),)
+            prefixes = self._access.visible(*self._wanted)
+            self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._wanted, *prefixes}))
+        if wanted.resume is not None:
+            self._ask_for("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(wanted.resume.prefixes)))
+        charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
+        self._ask_for("subscribing", sum(charges.values()))
+        self._refund("subscribing")
+
+        def may_read(key: bytes) -> bool:
+            return self._access.allows(key_touch(key, writes=False))
+
+        pins = [(number, key) for number, key in paced(wanted.pins) if may_read(key)]
+        watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.key)]
+        self._has_subscribed = True
+        super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches))
+        for number in (*(number for number, _ in pins), *(each.number for each in watches)):
+            self._charge(number, charges[number])
+
+    @override
+    def ask(self, message: msg.AskQuery) -> None:
+        if message.number in self._charges:
+            raise ValueError("the number of a query is already in use")
+        self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
+        super().ask(message)
+
+    @override
+    def cancel(self, numbers: Iterable[int]) -> None:
+        numbers = [*numbers]
+        super().cancel(paced(numbers))
+        for number in paced(numbers):
+            self._refund(number)
+
+    @override
+    def end(self) -> None:
+        super().end()
+        self._allowance.backlogs.pop(self._connection, None)
+        for name in [*self._charges]:
+            self._refund(name)
+
+    @override
+    def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
+        if len(self._sent) + len(self._outcomes) >= BATCHES_MAX:
+            raise self._too_much("a process sends writes without waiting for the answers")
+        name: tuple[int, int] | bytes
+        if isinstance(command, cmd.OpenSession):
+            if len(command.nonce) != NONCE_BYTES or self._is_awaited_by_other(command.nonce):
+                raise WireError("protocol", "it has sent an invalid nonce")
+            name = command.nonce
+            command = cmd.OpenTokenSession(command.nonce, self._token.id)
+        else:
+            work = accumulate(map(work_of, paced(command.operations)))
+            if any(so_far > BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
+                raise WireError("protocol", "it has sent an invalid batch")
+            if not self._owns_session(command):
+                return None
+            name = command.session, command.sequence
+            if name not in self._sent:  # a resent batch adds no ids
+                leases, requests = cmd.opened_by(command.operations)
+                self._count_ids(len(leases) + len(requests))
+            operations = [*map(self._screened, paced(command.operations))]
+            kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
+            command = kind(*name, command.acknowledged, operations)
+        self._ask_for(name, ITEM_BYTES + len(encoded))
+        return super().accept(command, cmd.encode(command))
+
+    def _is_awaited_by_other(self, nonce: bytes) -> bool:
+        feed = self._feeds.of_outcome.get(nonce, self)
+        return not isinstance(feed, TokenFeed) or feed._token.id != self._token.id
+
+    def _owns_session(self, batch: cmd.Batch) -> bool:
+        """Check a batch's session (rule 2). If this node is behind, the process sends the batch again after its first
+        update."""
+        machine = self._machine
+        if (
+            batch.session in machine.sessions
+            and machine.coordination.tokens.owners.get(batch.session) == self._token.id
+        ):
+            return True
+        if batch.session <= machine.applied_index:
+            self._outcomes.append(fx.BatchOutcome(batch.session, batch.sequence, Refusal.NO_SESSION.name))
+            self._notify()
+        return False
+
+    def _screened(self, operation: cmd.Operation) -> cmd.Operation:
+        try:
+            check_encoded(operation, self._options)
+        except EncodingError as error:
+            return cmd.RefusedWrite(f"EncodingError: {error}")
+        return operation
+
+    # -- what the process is told -------------------------------------------------------------------------------------
+
+    @override
+    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        super().on_outcome(name, outcome)
+        results = outcome.results if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list) else []
+        self._charge("next", result_bytes(results) + (0 if name in self._sent else self._refund(name)))
+        for result in results:
+            if type(result) is str and result.startswith(AccessDenied.__name__):
+                self._node.log_refusal(self._access.name, result.partition(": ")[2])
+
+    def last_outcomes(self) -> tuple[list[fx.Effect], bool]:
+        """Return the outcomes that the process has not been sent, and whether it then knows those of all its batches
+        that this node has applied."""
+        return self._outcomes, self._update is None and not self._needs_whole
+
+    @override
+    def _begin_update(self) -> Stream:
+        answered = self._queries.due()
+        self._new_ids = 0
+        if self._access != self._token.access:
+            self._grant_rights()
+        update = super()._begin_update()
+        self._charge("sending", sum(map(self._refund, ["next", *answered])))
+        self._refund("followed")
+        self._charge("followed", EFFECT_BYTES * (len(self._leases) - len(self._aliases) + len(self._requests)))
+        return chain(update, self._after_update())
+
+    def _after_update(self) -> Stream:
+        self._refund("sending")
+        yield from ()
+
+    @override
+    def _readable(self, wanted: Callable[[Hashable], bool]) -> Callable[[Hashable], bool]:
+        return lambda key: wanted(key) and self._access.may_read(key)
+
+    def _owns(self, lease: int | None) -> bool:
+        return lease is not None and self._machine.coordination.leases.owner(lease) == self._token.id
+
+    @override
+    def _lease_of_row(self, lease: int) -> int:
+        if lease not in self._aliases and not self._owns(lease):
+            self._aliases[lease] = self._next_alias()
+        return self._aliases.get(lease, lease)
+
+    @override
+    def _lease_state(self, lease: int) -> fx.LeaseState:
+        if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
+            return fx.LeaseState(lease, None)
+        state = super()._lease_state(lease)
+        shown = self._aliases.pop(lease, lease) if state.deadline is None else self._aliases.get(lease, lease)
+        return fx.LeaseState(shown, state.deadline)
+
+    @override
+    def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
+        lease = lease_of(self._machine.coordination, request, lock_name)
+        return super()._standing(request, lock_name) if lease is None or self._owns(lease) else fx.Standing(request)
+
+    @override
+    def _progress(self, is_whole: bool) -> fx.Progress:
+        progress = super()._progress(is_whole)
+        locks = [name for name in progress.transact_locks if self._access.allows(Touch("lock", name))]
+        return replace(progress, transact_locks=locks)
+
+
+def check_encoded(operation: cmd.Operation, options: Options) -> None:
+    """Raise `EncodingError` if a key or value of an operation is too large, or malformed (rule 3)."""
+    for key in paced(operation.named_keys()):
+        if len(key) > options.max_key_bytes:
+            raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")
+        if is_slow_key(key):
+            raise EncodingError(f"a token may not {LONG_KEY.name}: use a shorter one")
+        if not _is_key(key):
+            raise EncodingError("these bytes are not a key")
+    for part in cmd.parts_of(operation):
+        if any(len(name.encode()) > options.max_key_bytes for name in cmd.names_touched(part, "prefix", "entries")):
+            raise EncodingError("a prefix is longer than the node's Options(max_key_bytes=...)")
+        for value in _values_of(part):
+            if len(value) > options.max_value_bytes + len(LABEL) + 256:
+                raise EncodingError(
+                    f"a value has {len(value):,} bytes, more than the node's Options(max_value_bytes=...)"
+                )
+            if not is_value(value):
+                raise EncodingError("these bytes are not a value")
+
+
+def _values_of(part: cmd.Part) -> Sequence[bytes]:
+    """Return the encoded values in the fields of an operation, but not in the operations that it contains."""
+    if isinstance(part, cmd.Replace) and part.revision == 0:  # that stores nothing, and has a placeholder
+        return ()
+    return part.traits.values(part)
+
+
+def _is_key(data: bytes) -> bool:
+    try:
+        return encode_key(decode_key(data)) == data
+    except EncodingError:
+        return False

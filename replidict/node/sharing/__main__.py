@@ -1,0 +1,77 @@
+"""The first code that a node process runs: `python -PS .../replidict/node/sharing DIRECTORY`.
+
+Python runs this file as a script, also from a zip file. It can import only the standard library until the program has
+sent its `sys.path`. The standard streams are a socket to the program (see `node.sharing.launcher`).
+
+This file must stay in this folder: a running program of an earlier release starts it from here after an upgrade.
+"""
+
+import os
+import socket
+import sys
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
+
+
+def _daemonize() -> None:
+    """Leave the program's session, close its file descriptors, and continue in a process that is not its child."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    os.setsid()
+    for number in map(int, os.listdir("/dev/fd")):
+        if number > 2:
+            os.closerange(number, number + 1)
+    if os.fork():
+        os._exit(0)
+
+
+def _receive() -> tuple[socket.socket, list[int], list[str]]:
+    """Return the socket to the program, the descriptors of the directory's lock, and the folders to import from. The
+    first folder is the package itself."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    channel = socket.socket(fileno=0)
+    channel.setblocking(True)  # it is non-blocking if the program has a default timeout for sockets, or uses gevent
+    size, lock, *_ = socket.recv_fds(channel, 4, 2)
+    return channel, lock, os.fsdecode(channel.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)).split("\0")
+
+
+def _import_package(folder: str) -> None:
+    """Import `replidict` from the folder that the program has it from, which `sys.path` alone may not find."""
+    spec = PathFinder.find_spec("replidict", [os.path.dirname(folder)])
+    if spec is None or spec.loader is None:
+        raise ImportError(f"replidict is no longer installed in {folder}")
+    package = module_from_spec(spec)
+    sys.modules["replidict"] = package
+    spec.loader.exec_module(package)
+
+
+def _main() -> None:
+    del sys.path[0]  # this file's folder
+    _daemonize()
+    channel, lock, folders = _receive()
+    sys.path += folders[1:]
+    _import_package(folders[0])
+    from replidict.node.sharing.node_process import run
+
+    run(channel, lock)
+
+
+def main_in_bundle() -> None:
+    """Run the node in an executable that PyInstaller has built. Never returns.
+
+    A one-file executable deletes its unpacked files when the program exits, and the node may outlive the program. So
+    the daemon starts the executable once more, as an independent instance with its own files.
+    """
+    if sys.argv[2] == "start":
+        _daemonize()
+        environment = os.environ | {"PYINSTALLER_RESET_ENVIRONMENT": "1"}
+        os.execve(sys.executable, [sys.executable, sys.argv[1], "run", sys.argv[3]], environment)
+    channel, lock, _ = _receive()
+    from replidict.node.sharing.node_process import run
+
+    run(channel, lock)
+
+
+if __name__ == "__main__":
+    _main()

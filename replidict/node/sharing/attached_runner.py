@@ -1,0 +1,454 @@
+"""The program's side of `share=True`: finds or starts the node process, and attaches to it.
+
+One program's side of a dict that several processes on the same machine share.
+
+The node process inherits the resource limits and the control group of the program that started it, so a service manager
+stops both together. On Windows, and if a frozen or embedded Python has no interpreter to start, the first program runs
+the node itself, and another one takes over when it exits. A child that was forked from such a program can't take over.
+If such a program is killed, its leases last until their ttl ends, because the next node doesn't know of them.
+
+Rules:
+
+1. The node has its own process. Each program has its own copy of the dict and attaches to the node process, which
+   the first program starts (see `launcher`). If the node process dies, one of the programs starts a new one, and
+   locks, leases and watches continue.
+2. Opening a dict only connects to the node process. The copy and the thread are created on first use, so a program
+   can open a dict, fork, and use the dict in the children.
+   The exceptions are the threads that run the program's codec and `discover=` function for the node (see `offers`).
+3. A forked child makes its own connection and copy. Locks and leases stay with the parent.
+4. A program replaces a provisional node, which the `replidict` command has started, by one with its own settings.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from typing_extensions import override
+
+from replidict.client.admin import GRACE, RemoteAdmin
+from replidict.client.local_link import LocalLink
+from replidict.client.remote_runner import RemoteRunner
+from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.fsm.values.codec import Codec, FaithfulCodec
+from replidict.messages import copy_messages as msg
+from replidict.messages.failures import AttachOnlyError
+from replidict.node.lifecycle.node_runner import another_address, founded_alone
+from replidict.node.lifecycle.opening import exchange, joining
+from replidict.node.relays.discover_source import Source
+from replidict.node.relays.offers import Offer, ValueConverter, discover_answers
+from replidict.node.sharing.launcher import PAUSE, NodeInProgram, NodeStart, node_command, reap
+from replidict.options import HAND_OVER_WITHIN, NO_NETWORK, Options
+from replidict.runtime.cancellation import give_up_if_cancelled, interruptible
+from replidict.runtime.fork_hooks import workers_will_be_forked
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.operating_system import user_id
+from replidict.runtime.paths import expand_home
+from replidict.runtime.threads import clock
+from replidict.security import named_among
+from replidict.storage.archive.urls import shown
+from replidict.storage.backup import Backup
+from replidict.storage.directory import Directory, InUseError, absolute
+from replidict.transport import loopback, unix
+from replidict.transport.sockets import OUT_OF_DESCRIPTORS
+
+TRY_AGAIN = 0.5
+"""If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
+
+PER_PROGRAM = ("history_entries", "history_bytes", "switch_interval")
+"""The options that concern only a program's own copy, so they may differ from the node's."""
+
+RECONNECT_DELAY = 0.1
+"""Seconds before reconnecting if the node has temporarily refused this program or runs with different options."""
+
+LEAVE_WITHIN = 3.0
+"""How long `close` waits until the node process has released the directory, in seconds."""
+
+EXHAUSTED = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
+"""The `errno` values for resource exhaustion, which may be temporary."""
+
+
+class AttachedAdmin(RemoteAdmin):
+    """Also makes backups, which the node writes to the disk that it shares with this process."""
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Have the node write a backup to this path."""
+        target = os.fspath(expand_home(path).absolute())
+        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
+        if reply is None or reply.backup is None:
+            raise ReplidictError(
+                f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
+                "Try again"
+            )
+        made = Backup(Path(reply.backup[0]), *reply.backup[1:])
+        if not made.path.is_file() or made.path.stat().st_size != made.size:
+            raise ReplidictError(
+                f"{target}: the process that runs the node has written the backup, but this program does not find it "
+                "there. The two see different file systems, as in containers, or with PrivateTmp= of systemd. Give a "
+                "path that is the same file for both"
+            )
+        return made
+
+
+class AttachedRunner(RemoteRunner):
+    """One program's connection to a shared dict, and its copy of the dict."""
+
+    path: Path
+
+    def __init__(
+        self,
+        path: str | os.PathLike[str],
+        settings: msg.NodeSettings | None,
+        codec: Codec,
+        options: Options,
+        timeout: float,
+        source: Source | None = None,
+        prefixes: tuple[str, ...] | None = None,
+    ) -> None:
+        """Connect to the node process, or start it with these settings. If `settings` is None, wait until another
+        program has started it. `source` is the program's `discover=`, if that is a function.
+
+        Raises `ValueError` if the node runs with different settings, or `ReplidictError` if no node process answers
+        within `timeout` seconds. If the node process can't open the node, raises the error that it reports.
+        """
+        self.path = absolute(path)
+        self._settings = settings
+        self._attach_only = settings is None
+        self._given = settings  # `_learn` replaces `_settings` with those of the running node
+        self._codec = codec
+        self._source = source
+        self._log_throttle = LogThrottle(str(self.path))
+        link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
+        super().__init__(str(self.path), codec, options, timeout, link, prefixes)
+        self.cluster = AttachedAdmin(self.copy, timeout)
+        self.backups = self.cluster
+        try:
+            self._connect()
+        except BaseException:
+            self.close()
+            raise
+
+    @override
+    def _prepare(self) -> None:
+        super()._prepare()
+        self._unused: socket.socket | None = None
+        """The connection that `_connect` opened. When the copy is first used, it takes over the connection, and this
+        attribute becomes None."""
+        self._starting: NodeStart | None = None
+        self._in_program: NodeInProgram | None = None
+        self._offers: dict[str, Offer] = {}  # by the name of the argument
+        self._start_at = -inf
+        self._node_pid: int | None = None
+
+    # -- the connection -----------------------------------------------------------------------------------------------
+
+    @property
+    def _link(self) -> LocalLink:
+        assert isinstance(self.copy.link, LocalLink)
+        return self.copy.link
+
+    def _connect(self) -> None:
+        deadline = clock() + self._timeout
+        hello = msg.encode(self._link.first_hello(in_use=False))
+        has_asked_to_leave = False
+        while True:
+            give_up_if_cancelled()
+            refusal: ValueError | ReplidictError | None = None
+            sock = self._find(PAUSE)
+            if sock is not None:
+                with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
+                    body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
+                    if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
+                        if not has_asked_to_leave and self._has_other_peers(reply):
+                            has_asked_to_leave = True
+                            with sock:
+                                exchange(sock, msg.Leave())
+                            continue
+                        self._unused = sock
+                        refusal = self._check(reply)
+                        if refusal is None:
+                            return
+                        self._unused = None
+                sock.close()
+            if self._starting is None and clock() >= deadline:
+                raise refusal or self._attach_timeout()
+            if sock is not None:
+                time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
+
+    def _replace_provisional(self, sock: socket.socket, reply: msg.FromNode) -> bool:
+        """Have the node give way if it is provisional and this program has better settings (rule 4). Returns whether
+        that is the case."""
+        running = reply.settings if isinstance(reply, msg.Attached) else None
+        if running is None or not running.provisional or self._settings is None or self._settings.provisional:
+            return False
+        _, lock = exchange(sock, msg.GiveWay())
+        if lock:  # otherwise, another program was faster
+            self._start_node(lock)
+        return True
+
+    def _has_other_peers(self, reply: msg.FromNode) -> bool:
+        """Whether this program's `peers=` or `join=` may correct that of the node process. That process outlives a
+        killed program for a moment, and is then asked to leave. It stays if another program is using it."""
+        running = reply.settings if isinstance(reply, msg.Attached) else None
+        wanted = self._settings
+        if running is None or wanted is None or (len(wanted.founders) == 1 and wanted.join is None):
+            return False
+        return (wanted.founders, wanted.join) != (running.founders, running.join)
+
+    def _attach_timeout(self) -> ReplidictError:
+        """Return the error for a program that could not attach in time."""
+        if self.path.is_dir():
+            try:
+                Directory(self.path).close()
+            except InUseError:
+                return ReplidictError(
+                    f"{self.path}: another process has this directory open, but no program could attach to it for "
+                    f"{self._timeout:g} s. If it was opened without share=True, give share=True there, too. If the "
+                    "node is still loading, give a longer timeout"
+                )
+        return self.copy.copy_timeout(self._timeout)
+
+    def _check(self, reply: msg.FromNode) -> ValueError | ReplidictError | None:
+        """Check the node's address and options. Errors that the caller should retry are returned, not raised:
+        mismatched options, and too many processes having the dict open. Both can be temporary, because after a server
+        reload, the old workers may keep the old node running for a moment.
+
+        Raises `ValueError` if the node has a different address or cluster, and `StorageError` if it refuses
+        this program.
+        """
+        if isinstance(reply, msg.AttachRefused):
+            if reply.try_again:
+                return ReplidictError(reply.why)
+            raise StorageError(reply.why)
+        assert isinstance(reply, msg.Attached)
+        wanted = self._settings
+        if wanted is not None and not wanted.provisional:
+            if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
+                if wanted.discover is not None and reply.address != NO_NETWORK:
+                    raise ValueError(
+                        f"{self.path}: the node of this shared dict is running at {reply.address}, not at "
+                        f"{wanted.address}. To move it, stop all programs that share the dict, then start them"
+                    )
+                raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
+            if reply.alone:
+                if len(wanted.founders) > 1:
+                    raise founded_alone(self.path, reply.address)
+                _, join = joining(wanted)
+                if join is not None:
+                    join.check_joined(self.path, {reply.cluster_id}, [reply.address])
+            options = wanted.options if reply.settings is None else reply.settings.options
+            for name, ours in vars(wanted.options).items():
+                theirs = getattr(options, name)
+                if ours == theirs or name in PER_PROGRAM:
+                    continue
+                why = (
+                    f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
+                    "in every program. To change an option, stop them all, then start them"
+                )
+                if name in ("durability", "lease_reads"):
+                    return ValueError(f"{self.path}: {why}")
+                self._log_throttle.log(name, clock(), why)
+            for name in ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ():
+                ours = getattr(wanted, name)
+                theirs = getattr(reply.settings or wanted, name)
+                if ours != theirs:
+                    ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
+                    why = (
+                        f"the node of this shared dict runs with {name}={theirs}, not {ours}: to change it, stop all "
+                        "programs that share the dict, then start them"
+                    )
+                    self._log_throttle.log(name, clock(), why)
+            if wanted.archive not in (None, (reply.settings or wanted).archive):
+                why = (
+                    f"the node of this shared dict doesn't upload to {shown(wanted.archive)}: to change its archive=, "
+                    "stop all programs that share the dict, then start them"
+                )
+                self._log_throttle.log("archive", clock(), why)
+        self._link.identify(reply)
+        self._learn(reply)
+        return None
+
+    def _learn(self, attached: msg.Attached) -> None:
+        """Remember the node process's settings, so that this program can restart that process if it exits.
+        `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
+        program was given the node's `address=`."""
+        if attached.wants_codec and not isinstance(self._codec, FaithfulCodec):
+            self._offer("codec=", msg.OfferCodec(), ValueConverter(self._codec))
+        if attached.wants_discover and self._source is not None:
+            self._offer("discover=", msg.OfferDiscover(), discover_answers(self._source))
+        if self._attach_only:
+            return
+        self._compare_security(attached)
+        if attached.settings is not None and not attached.settings.provisional:
+            self._settings = attached.settings
+        elif attached.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
+            self._settings = None
+
+    def _offer(self, name: str, message: msg.OfferCodec | msg.OfferDiscover, answer: Callable[[bytes], bytes]) -> None:
+        """Run this program's code for the node process that has just accepted it. `name` is that of the argument."""
+        if workers_will_be_forked():
+            return
+        previous = self._offers.get(name)
+        try:
+            offer = Offer(self.path, message, answer)
+            self._offers[name] = offer
+        except RuntimeError as error:
+            self._log_throttle.log(name, clock(), f"this program can't run its {name} for the node: {error}")
+            return
+        if previous is not None:
+            previous.stop()
+        if self._closing:  # `close` may have missed the new offer
+            offer.stop()
+
+    def _compare_security(self, attached: msg.Attached) -> None:
+        """Log a warning if the node runs with other security settings than this program has given. This is not an
+        error, because a server that reloads starts its new workers while the old ones keep the old node running."""
+        running = attached.security if attached.settings is None else attached.settings.security
+        if running is None or self._given is None or self._given.address == NO_NETWORK:
+            return
+        if names := ", ".join(f"{name}=" for name in self._given.security.differences(running)):
+            why = (
+                f"this program's {names} has no effect: the node of this shared dict is already running with a "
+                "different setting, which stays in force. To change it, stop all programs that use the dict, and "
+                "`replidict serve` if it runs the node, then start them again"
+            )
+            self._log_throttle.log(names, clock(), why)
+
+    def _find(self, seconds: float = 0.0) -> socket.socket | None:
+        """Return a connection to the node process, or None if it is not running yet. In that case, try to start the
+        process. If it is already starting or can't be started now, wait up to `seconds` before returning.
+
+        If the node process could not open the node, raises the error that it reported.
+        """
+        try:
+            sock = unix.call(self.path)
+        except PermissionError as error:
+            user = "a user" if sys.platform == "win32" else f"user {user_id()} now,"
+            otherwise = f". If none of them is running, you can remove {loopback.NAME}" if loopback.IS_USED else ""
+            raise StorageError(
+                f"{self.path}: this process runs as {user} who may not use this directory: open the dict as the user "
+                f"whose processes share it{otherwise}"
+            ) from error
+        except OSError:
+            sock = None
+        starting = self._starting
+        if sock is not None:
+            if starting is not None:  # our node process is now listening, or another one won the race
+                self._starting = None
+                starting.close()
+        elif starting is None:
+            if not self._start_node():
+                time.sleep(seconds)
+            elif self._starting is None:  # this program runs the node, which is already listening
+                return self._find()
+        else:
+            self._starting = None
+            try:
+                if not starting.is_over(seconds):
+                    self._starting = starting
+            except AttachOnlyError:
+                self._settings = None
+        return sock
+
+    def _start_node(self, lock: Sequence[int] = ()) -> bool:
+        """Try to start the node process, and return whether it was started. It is not started if the directory is
+        locked, the node's settings are unknown, or the last attempt has just failed. `lock` has the descriptors of
+        the directory's lock if another process has handed it over."""
+        if self._settings is None or clock() < self._start_at:
+            return False
+        if self._in_program is not None and self._in_program.stands_back():
+            return False
+        if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
+            return False
+        reap(self._node_pid)
+        try:
+            directory = Directory(self.path, lock)
+            directory.lock.set_provisional(self._settings.provisional)
+            if (command := node_command()) is not None:
+                self._starting = NodeStart(command, directory, self._settings, self._source)
+            else:
+                started = NodeInProgram(directory, self._settings, self._codec, self._source)
+                failed = self._in_program
+                self._in_program = started
+                if failed is not None:
+                    failed.close()
+        except InUseError:
+            return False
+        except AttachOnlyError:
+            self._settings = None
+            return False
+        except (OSError, StorageError) as error:
+            cause = error.__cause__
+            if isinstance(error, StorageError) and not (isinstance(cause, OSError) and cause.errno in EXHAUSTED):
+                raise
+            raise ReplidictError(f"{self.path}: can't start the process that runs the node: {error}") from error
+        return True
+
+    def _seek(self) -> socket.socket | None:
+        """Return a connection to the node, or None. The copy's thread calls this, so it must not block for long."""
+        sock = self._unused
+        self._unused = None
+        try:
+            sock = sock or self._find()
+        except (StorageError, RemovedError):
+            raise
+        except ValueError as error:
+            raise StorageError(str(error)) from error
+        except ReplidictError as error:
+            now = clock()
+            self._start_at = now + TRY_AGAIN
+            self._log_throttle.log("start", now, str(error))
+        if sock is not None:
+            sock.setblocking(False)
+            self._node_pid = unix.process_at(sock)
+        return sock
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    @override
+    def _release(self) -> None:
+        if self.closes_later:
+            self._disconnect(0.0)
+
+    @override
+    def _after_stop(self, has_stopped: bool) -> None:
+        """If no other process uses the dict, the directory is no longer locked when this returns."""
+        starting = self._starting
+        self._starting = None
+        if starting is not None:
+            starting.close()
+        if self._in_program is not None:
+            self._in_program.close()
+        for offer in list(self._offers.values()):
+            offer.stop()
+            if has_stopped:
+                offer.thread.join(LEAVE_WITHIN)
+        if has_stopped:
+            discovers = self._settings is not None and self._settings.discover is not None
+            self._disconnect(LEAVE_WITHIN + (HAND_OVER_WITHIN if discovers else 0.0))
+        elif self._is_released:
+            self._disconnect(0.0)
+
+    def _disconnect(self, seconds: float) -> None:
+        """Close the connections to the node process. If no other program is attached to that process, wait up to
+        `seconds` until it has released the directory."""
+        unused = self._unused
+        self._unused = None
+        left = self._link.left
+        self._link.left = None
+        for sock in (unused, left):
+            if sock is not None:
+                with suppress(OSError):
+                    sock.shutdown(socket.SHUT_WR)
+                pid = unix.process_at(sock)
+                # A uWSGI worker must not wait here: it might get a second signal, and hang.
+                unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else seconds)
+                reap(pid)

@@ -1,0 +1,228 @@
+"""How a program starts the node process of a shared dict. `node.sharing.node_process` has the rules."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from replidict.errors import ReplidictError
+from replidict.fsm.values.codec import Codec
+from replidict.messages import copy_messages as msg
+from replidict.messages.failures import unpack
+from replidict.node.lifecycle.node_runner import NodeRunner
+from replidict.node.relays.discover_source import Source
+from replidict.node.relays.offers import discover_answers
+from replidict.node.serving.attached_processes import NodeProcessState
+from replidict.node.sharing.node_process import ANSWER_MARK, open_shared
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
+from replidict.storage.directory import Directory
+from replidict.transport import loopback
+from replidict.transport.framing import frame
+
+if TYPE_CHECKING or sys.platform != "win32":
+    import fcntl
+
+PAUSE = 0.02
+"""How long a program waits before it looks for the node process again, in seconds."""
+
+_SCRIPT = Path(__file__).parent
+"""The folder with the `__main__.py` that the new interpreter runs."""
+
+_OLD_SCRIPT = Path(__file__).parents[2] / "server"
+"""Its place up to 0.8.0, for a program that keeps running while such a release is installed again."""
+
+SEND_TIMEOUT = 60.0
+"""How long a program waits for a new node process to read its settings, in seconds."""
+
+STAND_BACK = 3.0
+"""For how long a program whose node has given way leaves the directory to the other process, in seconds."""
+
+_KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
+"""The `PYTHON...` environment variables that the new interpreter gets. Others could make it import the program's
+modules, or wait at a prompt."""
+
+
+class _Channel:
+    """Two connected sockets: the program's end and the new process's."""
+
+    def __init__(self) -> None:
+        self.ours, self.theirs = socket.socketpair()
+        self.ours.settimeout(SEND_TIMEOUT)
+
+    def close(self) -> None:
+        self.ours.close()
+        self.theirs.close()
+
+
+class NodeStart:
+    """Starts a node process and waits for its first answer."""
+
+    _first: int  # the id of the process that forks the node process, and then exits
+
+    def __init__(
+        self, command: list[str], directory: Directory, settings: msg.NodeSettings, source: Source | None
+    ) -> None:
+        """Start the process, and pass it the directory's lock. `command` is the result of `node_command`. `source` is
+        the program's `discover=`, if that is a function. Raises `OSError` if the process can't be started."""
+        self._path = directory.path
+        self._output = b""
+        self._discover = discover_answers(source or list)
+        self._lookup: CallInThread[bytes] | None = None
+        self._channel = open_closed_in_child(_Channel)
+        try:
+            if sys.platform == "win32":
+                raise NotImplementedError
+            environment = {name: text for name, text in os.environ.items() if name[:6] != "PYTHON" or name in _KEPT}
+            # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
+            # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
+            theirs = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
+            try:
+                self._first = os.posix_spawn(
+                    command[0],
+                    [*command, str(self._path)],
+                    environment | {"PYINSTALLER_SUPPRESS_SPLASH_SCREEN": "1"},
+                    file_actions=[(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)],
+                    setsigmask=[],
+                )
+            finally:
+                os.close(theirs)
+            self._channel.theirs.close()
+            package = Path(__file__).parents[2]
+            folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
+            path = os.fsencode("\0".join(map(str, folders)))
+            # These errors mean that the new process has died. `is_over` will report the reason.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock.descriptors)
+                self._channel.ours.sendall(path + frame(msg.encode(settings)))
+        except BaseException:
+            self._channel.close()
+            raise
+        finally:
+            directory.lock.handed_over()
+
+    def is_over(self, seconds: float = 0.0) -> bool:
+        """Wait up to `seconds` for the process to open the node or die. Returns False if neither has happened yet.
+
+        If the process could not open the node, raises the error that it reported.
+        """
+        self._channel.ours.settimeout(seconds)
+        while True:
+            self._answer_discover()
+            try:
+                if not (data := self._channel.ours.recv(65536)):
+                    break
+                self._output += data
+            except ConnectionResetError:
+                pass  # the process exited before it had read all its input; its output can still be received
+            except (BlockingIOError, TimeoutError):
+                return False
+        self.close()
+        printed, mark, reply = self._output.partition(ANSWER_MARK)
+        if mark:
+            answer = msg.decode_from_node(reply)
+            assert isinstance(answer, msg.Reply)
+            if answer.error:
+                raise unpack(answer.error, answer.text)
+        elif printed:
+            why = printed.decode(errors="replace").strip()
+            raise ReplidictError(f"{self._path}: the process that was to run the node has failed: {why}")
+        return True
+
+    def _answer_discover(self) -> None:
+        """Run `discover=` for a node that is repairing itself (see `StarterSource`), without waiting for the result."""
+        request = msg.encode(msg.OfferDiscover())
+        if frame(request) in self._output:
+            self._output = self._output.replace(frame(request), b"")
+            self._lookup = CallInThread(partial(self._discover, request), f"{OWN_THREADS}discover")
+        if self._lookup is not None and self._lookup.done():
+            lookup = self._lookup
+            self._lookup = None
+            with suppress(OSError):  # raised if the process has exited, which `is_over` reports
+                self._channel.ours.sendall(frame(lookup.result()))
+
+    def close(self) -> None:
+        """Close the socket. The node process keeps running if it has opened the node."""
+        self._channel.close()
+        with suppress(ChildProcessError):  # raised if the program has already reaped this child, or ignores SIGCHLD
+            os.waitpid(self._first, 0)
+
+
+def reap(pid: int | None) -> None:
+    """Reap a node process that has exited, if it is a child of this process. That happens only if this process adopts
+    orphans, as PID 1 in a container does."""
+    if sys.platform == "win32":
+        return
+    deadline = clock() + PAUSE
+    with suppress(ChildProcessError):
+        while pid and os.waitpid(pid, os.WNOHANG) == (0, 0) and clock() < deadline:
+            time.sleep(0.001)
+
+
+def node_command() -> list[str] | None:
+    """Return the command that starts a node process, without the directory, or None if there is none (rule 5)."""
+    if loopback.IS_USED:
+        return None
+    if (option := getattr(sys, "_replidict_node_option", None)) is not None:  # set by the hook for PyInstaller
+        return [sys.executable, option, "start"]
+    if getattr(sys, "frozen", False) or "__compiled__" in globals():  # Nuitka sets only the latter
+        return None
+    # `sys.executable` may be a server that embeds Python.
+    version = "python{}.{}".format(*sys.version_info)
+    for each in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
+        if os.path.basename(each or "").startswith("python") and os.access(each, os.X_OK):
+            is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
+            return [each, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
+    return None
+
+
+class _StateInProgram(NodeProcessState):
+    """The state of a node that has no main thread to take over connections."""
+
+    def __init__(self, settings: msg.NodeSettings, give_way: Callable[[], None]) -> None:
+        super().__init__(settings)
+        self._give_way = give_way
+
+    @override
+    def take_over(self, message: msg.Leave | msg.GiveWay | None, sock: socket.socket) -> None:
+        if isinstance(message, msg.GiveWay):
+            self._give_way()
+        sock.close()
+
+
+class NodeInProgram:
+    """The node of a shared dict, in a program that can't start a node process (rule 5). The program attaches to it like
+    all others. When the program closes its dict, one of the others takes over."""
+
+    _runner: NodeRunner | None = None
+
+    def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec, source: Source | None) -> None:
+        """Open the node. Raises the same errors as `NodeRunner`, or `AttachOnlyError`."""
+        self._lock = directory.lock
+        self._stand_back_until = -inf
+        self._runner = open_shared(directory, _StateInProgram(settings, self._give_way), codec, source)
+
+    def _give_way(self) -> None:
+        self._stand_back_until = inf
+        self.close()
+
+    def stands_back(self) -> bool:
+        """Whether the node has given way, and the other process still needs time to lock the directory."""
+        if self._stand_back_until == inf and not self._lock.descriptors:  # stopping may have taken long
+            self._stand_back_until = clock() + STAND_BACK
+        return clock() < self._stand_back_until
+
+    def close(self) -> None:
+        """Close the node, and all connections to it."""
+        if self._runner is not None:  # otherwise it is still being opened, and the other process asks again
+            self._runner.close()

@@ -1,0 +1,173 @@
+"""The process that runs the node of a shared dict. `node.sharing.launcher` starts it.
+
+Rules:
+
+1. A program locks the directory, starts a new interpreter, and passes the lock's file descriptors to it. So only one
+   program can start the node. Only the new process opens SQLite's files: the program might fork, and an open SQLite
+   database must not be carried across a fork.
+2. The new process inherits only the program's user, limits and environment. It is a daemon in its own session,
+   so signals to the program's process group don't reach it.
+3. The process runs as long as any program is connected. When the last program closes its dict, the process exits. If
+   the last program dies instead, the process first waits `GRACE` seconds for another program to connect.
+4. Settings, including the secret, are sent through a socket. The command line names only this package and the
+   directory.
+5. A frozen program has no interpreter to start. If PyInstaller has built it, a runtime hook lets the executable serve
+   as the node process. Any other program without an interpreter runs the node itself (`NodeInProgram`). So does every
+   program on Windows, where the lock can't be passed on.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+import sys
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from queue import Empty
+
+from replidict.errors import ReplidictError
+from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
+from replidict.messages import copy_messages as msg
+from replidict.messages.failures import AttachOnlyError
+from replidict.node.lifecycle.node_runner import NodeRunner
+from replidict.node.lifecycle.opening import opener
+from replidict.node.relays.codec_relay import RelayedCodec
+from replidict.node.relays.discover_source import RelayedSource, Source, StarterSource
+from replidict.node.serving.attached_processes import NodeProcessState
+from replidict.options import NO_NETWORK
+from replidict.runtime.threads import clock
+from replidict.storage.directory import Directory, member_of
+
+GRACE = 3.0
+"""How long a node process waits for another connection after the last program has died, in seconds."""
+
+POLL_INTERVAL = 0.5
+"""How long the node process waits for news of its programs before it checks its state again, in seconds."""
+
+STOP_WITHIN = 45.0
+"""How long the node process waits for its programs to disconnect after a stop signal, in seconds. This is longer
+than the 30 s that gunicorn gives its workers, and shorter than the 90 s after which systemd kills a service."""
+
+ANSWER_MARK = b"\0"
+"""Separates the interpreter's own output, such as a traceback, from the answer that the new process sends."""
+
+
+def open_shared(
+    directory: Directory,
+    process: NodeProcessState,
+    codec: Codec,
+    source: Source | None,
+    repair_source: Source | None = None,
+) -> NodeRunner:
+    """Open the node, and let programs attach. If that fails, the directory is released."""
+    settings = process.settings
+    try:
+        open_it = opener(settings, codec, source)
+        if settings.address == NO_NETWORK and member_of(directory.path) not in (None, NO_NETWORK):
+            raise AttachOnlyError
+    except BaseException:
+        directory.close()
+        raise
+    runner = open_it(directory, repair_source=repair_source, shared=True)
+    try:
+        runner.share(process)
+    except BaseException:
+        runner.close()
+        raise
+    return runner
+
+
+def run(channel: socket.socket, lock: list[int]) -> None:
+    """Open the node in the directory given on the command line, report the result, and run the node while it is
+    needed."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import resource
+
+    path = Path(sys.argv[-1])
+    os.chdir("/")  # so that the program's working directory can be removed or unmounted
+    os.umask(0o077)
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):  # raised on macOS, which reports "unlimited" but accepts less
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
+    settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
+    source = RelayedSource() if settings.discover == [] else None
+    repair_source = None if source is None else StarterSource(channel)
+    process = NodeProcessState(settings, RelayedCodec() if settings.own_codec else None, source)
+    life = _Lifetime(process)
+    logger = logging.getLogger("replidict")
+    logger.addHandler(process)
+    logger.setLevel(logging.DEBUG)
+    runner = None
+    try:
+        runner = open_shared(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source, repair_source)
+        answer = msg.Reply(0)
+    except (ReplidictError, ValueError) as error:
+        answer = msg.Reply.failed(0, error)
+    with suppress(OSError):  # raised if the program has exited, or has found another node process
+        channel.sendall(ANSWER_MARK + msg.encode(answer))
+        channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too
+    channel.detach()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in range(3):
+        os.dup2(nothing, number)
+    if runner is not None:
+        life.spend(runner)
+    os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
+
+
+class _Lifetime:
+    """Decides when the process exits."""
+
+    def __init__(self, process: NodeProcessState) -> None:
+        self._process = process
+        self._stop_by = inf
+        self._left: list[socket.socket] = []
+        """Connections to programs that are closing their dict. In each of these programs, `close` returns when the
+        connection is closed. That happens when this process exits, or when another program turns out to be using the
+        node."""
+        for number in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"):
+            signal.signal(getattr(signal, number), self._stop)
+
+    def _stop(self, *_: object) -> None:
+        self._stop_by = min(self._stop_by, clock() + STOP_WITHIN)
+
+    def spend(self, runner: NodeRunner) -> None:
+        """Run the node while it is needed, then close it."""
+        until = clock() + GRACE
+        while runner.node.failure is None:
+            with suppress(Empty):
+                message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
+                if isinstance(message, msg.GiveWay) and sys.platform != "win32":
+                    lock = [os.dup(each) for each in runner.directory.lock.descriptors]
+                    runner.directory.lock.handed_over()
+                    runner.close()
+                    socket.send_fds(sock, [b"!"], lock)
+                    return
+                self._left.append(sock)
+                until = clock() + (GRACE if message is None else 0.0)
+            users = runner.users()
+            # After a stop signal, wait only for programs in the same control group. Those in other groups start a
+            # new node process when this one exits.
+            if self._stop_by < inf:
+                if clock() >= self._stop_by or _group("self") not in map(_group, users):
+                    break
+            elif users:
+                while self._left:
+                    self._left.pop().close()
+            elif clock() >= until:
+                break
+        runner.close()
+
+
+def _group(process: object) -> bytes:
+    """Return the control group of a process. systemd stops all processes of a group together. Without control groups,
+    returns the same value for every process."""
+    try:
+        return Path(f"/proc/{process}/cgroup").read_bytes()
+    except OSError:
+        return b""

@@ -1,1 +1,0 @@
-"""Runs in a program that has `share=True`: starts the node process, and attaches to it."""

@@ -1,0 +1,52 @@
+"""Checks that an archive can be restored, by reading every file and replaying the latest state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import NamedTuple
+
+from replidict.errors import HistoryLost, StorageError
+from replidict.fsm.values.codec import DEFAULT_CODEC
+from replidict.runtime.progress import Progress, share_of
+from replidict.storage.archive.replay import Replay, gap_after, has_vanished, state_at
+from replidict.storage.archive.sources import BEGINNING, Contents
+
+
+class CheckedArchive(NamedTuple):
+    """What a check has found in the latest part of an archive."""
+
+    source: Contents
+    latest: Replay | None
+    """The state that `restore` would give, or None if that fails."""
+    damage: list[str]
+    gaps: list[str]
+    """The ranges of the log that are missing. An outage leaves such a gap, so that alone is not damage."""
+
+
+def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
+    """Check an archive. Raises `StorageError` only if a file is pruned meanwhile, so that `reading` begins again."""
+    damage = [f"{source.place}/{file.name} is damaged" for file in source.unreadable]
+    checks = [partial(source.load, file) for file in source.snapshots if file is not BEGINNING]
+    reads = [partial(source.read, file) for file in source.segments]
+    for done, check in enumerate(checks + reads, 1):
+        with _noting(damage):
+            check()
+        progress(done / (len(checks) + len(reads)) / 2)
+    latest = None
+    with _noting(damage):
+        latest = state_at(source, None, DEFAULT_CODEC, share_of(progress, 0.5, 1))
+    ends = sorted({source.reach(file.index) for file in source.snapshots})
+    return CheckedArchive(source, latest, damage, [gap for end in ends for gap in gap_after(source, end)])
+
+
+@contextmanager
+def _noting(damage: list[str]) -> Iterator[None]:
+    """Add an error of the block to the list. It replaces a shorter message about the same file."""
+    try:
+        yield
+    except (HistoryLost, StorageError) as error:
+        if has_vanished(error):
+            raise
+        damage[:] = [*(each for each in damage if each not in str(error)), str(error)]

@@ -1,0 +1,164 @@
+"""The files that make a node's directory an archive.
+
+`snapshots/` has the automatic snapshots. `history/ID/` has the segments of the log, and the file `committed`. The
+newest entries are only in the node's Raft log. `ID` is the node's first id, so that the history of an earlier node in
+the same directory is never continued. The file `archive-location` says where the node uploads to.
+
+The log's rows can't say whether the last of them are committed. So before it applies entries, a node notes their index
+in `committed`, which is mapped into memory and costs no system call.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import re
+import sqlite3
+import struct
+from collections.abc import Collection
+from contextlib import closing
+from pathlib import Path
+
+from replidict.errors import StorageError
+from replidict.runtime.logging_thread import Logger
+from replidict.storage import schema, snapshot
+from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
+from replidict.storage.archive.places import Folder
+from replidict.storage.archive.urls import without_credentials
+from replidict.storage.atomic_files import private
+from replidict.storage.damage import FAILURES, is_io_error
+from replidict.storage.write_ahead_log import immutable_uri
+
+logger = Logger(__name__)
+
+SNAPSHOTS = "snapshots"
+HISTORY = "history"
+COMMITTED = "committed"
+
+LOCATION = "archive-location"
+
+EXTRA = "-extra"
+"""Marks a snapshot that was taken only for the history, and that may be deleted when the disk gets full."""
+
+UNREADABLE = -1
+"""The `index` of a snapshot that can't be read."""
+
+_MARK = struct.Struct("<qq")  # index, term
+_OLD_MARK = struct.Struct(">qq")  # as releases before 0.8.0 wrote it on big-endian machines
+
+_NAME = re.compile(rf"(\d{{12,}})-(\d{{8}}T\d{{6}}Z)(?:{EXTRA})?\.db")
+
+
+def node_ids(identity: schema.Identity, recovered: schema.Recovered | None) -> list[str]:
+    """Return the ids that the node in a directory has had, the first one last. Each recovery gives it a new one."""
+    return [identity.node_id, *(each.node_id for each in schema.old_clusters(recovered).values())]
+
+
+def note_archive(directory: Path, location: str) -> None:
+    """Record a node's `archive=` without credentials, so that `recover` can compare the directory with the archive."""
+    if noted_archive(directory) != (public := without_credentials(location)):
+        try:
+            Folder(directory).write(LOCATION, os.fsencode(public))
+        except OSError as error:  # a node must be able to start on a full disk
+            logger.warning("%s can't be written, so `recover` will need --archive: %s", directory / LOCATION, error)
+
+
+def noted_archive(directory: Path) -> str | None:
+    """Return what `note_archive` has recorded, or None."""
+    try:
+        return os.fsdecode((directory / LOCATION).read_bytes()) or None
+    except OSError:
+        return None
+
+
+def automatic_name(revision: int, seconds: float, extra: bool) -> str:
+    """Return the name for an automatic snapshot that was complete at the time `seconds`."""
+    return f"{revision:012d}-{format_time(seconds)}{EXTRA if extra else ''}.db"
+
+
+def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
+    """Return the automatic snapshots in a node's directory, oldest first, each with the id of the node that took it.
+    Raises `OSError`."""
+    folder = directory / SNAPSHOTS
+    found = []
+    for path in folder.iterdir() if folder.is_dir() else ():
+        if match := _NAME.fullmatch(path.name):
+            try:
+                with closing(sqlite3.connect(immutable_uri(path), uri=True)) as db:
+                    metadata = schema.read_metadata(schema.metadata_rows(db))
+                index = metadata["applied"].index
+                node_id = metadata["origin"].node_id
+            except (KeyError, schema.Damage, *FAILURES):
+                index = UNREADABLE
+                node_id = ""
+            found.append(
+                (SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, int(match[1]), parse_time(match[2])), node_id)
+            )
+    return sorted(found, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
+
+
+def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
+    """Return those of the `automatic_snapshots` that the node with these ids has taken, or may have."""
+    return [file for file, node_id in automatic_snapshots(directory) if not node_id or node_id in ids]
+
+
+def check_file(folder: Folder, file: SnapshotFile | SegmentFile, look_up: snapshot.LookUp = snapshot.nothing) -> None:
+    """Read a whole snapshot or segment. Raises `StorageError` if it is damaged or can't be read."""
+    if isinstance(file, SegmentFile):
+        read_segment(folder, file)
+    else:
+        snapshot.check(folder.path / file.name, look_up)
+
+
+def damage_in_history(directory: Path) -> list[str]:
+    """Check the snapshots and segments of a stopped node, and describe the damaged ones. Raises `OSError`."""
+    files: list[SnapshotFile | SegmentFile] = [file for file, _ in automatic_snapshots(directory)]
+    files += listing(f"{HISTORY}/{name}" for name in Folder(directory / HISTORY).names()).segments
+    found = []
+    for file in files:
+        try:
+            check_file(Folder(directory), file)
+        except StorageError as error:
+            found.append(str(error))
+    return found
+
+
+class CommitMark:
+    """The file `committed`: the index and the term of the last entry that a node has begun to apply.
+
+    The Raft log can't say which of its last entries are committed. The file is mapped into memory, so that the node
+    needs no system call to update it before it answers a write. It is never synced, so readers compare it with the log.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file. Raises `OSError`."""
+        known = self.read(path)
+        with open(path, "r+b" if path.exists() else "w+b", buffering=0, opener=private) as file:
+            file.write(_MARK.pack(*known))  # this allocates the space
+            self._map = mmap.mmap(file.fileno(), _MARK.size)
+
+    def note(self, index: int, term: int) -> None:
+        """Record that this entry is committed."""
+        self._map[:] = _MARK.pack(index, term)
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self._map.close()
+
+    @staticmethod
+    def read(path: Path) -> tuple[int, int]:
+        """Return the index and the term, or zeros if the file is missing or the disk can't read it. If it is damaged,
+        they are wrong, but SQLite can still compare them. Raises `OSError`."""
+        last = None
+        while True:  # until two reads agree, because the node may be changing a number
+            try:
+                content = path.read_bytes()
+            except OSError as error:
+                if isinstance(error, FileNotFoundError) or is_io_error(error):
+                    return 0, 0
+                raise
+            if content == last:
+                content = content.ljust(_MARK.size, b"\0")
+                readings = _MARK.unpack_from(content), _OLD_MARK.unpack_from(content)
+                return min(readings, key=lambda numbers: max(map(abs, numbers)))  # the wrong order gives huge numbers
+            last = content

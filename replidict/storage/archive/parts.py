@@ -1,0 +1,110 @@
+"""The parts of an archive that members upload to: one folder for each cluster.
+
+Rules:
+
+1. A part is named by its number, the cluster's random identity, and its id. `restore` and `recover` keep the identity,
+   and renew the id. A cluster that is founded again at the same addresses may have the same id, but not the identity.
+2. Readers get the latest part. They are warned of its *rivals*: parts that were still written when it had begun. The
+   latest part may then be that of a trial copy, but it is more often that of a successor, and both look the same.
+   Only if two parts have the highest number, none is the latest, and a person must choose.
+3. A folder counts only once it has a complete file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+from replidict.options import NO_NETWORK
+from replidict.storage.archive.files import Files, Owner, listing, local_time
+from replidict.storage.archive.places import ArchivePlace
+from replidict.storage.archive.urls import for_shell
+from replidict.storage.snapshot import node_files_in
+
+ID_LENGTH = 16
+
+_NAME = re.compile(r"(\d{4,})-(\w+)-(\w+)")
+
+
+class Part(NamedTuple):
+    """One cluster's part of an archive."""
+
+    number: int
+    identity: str
+    cluster_id: str
+
+    @property
+    def name(self) -> str:
+        """The name of its folder."""
+        return f"{self.number:04d}-{self.identity}-{self.cluster_id}"
+
+
+class PartContent(NamedTuple):
+    """What a part contains."""
+
+    sizes: dict[str, int]
+    files: Files
+
+    @property
+    def began(self) -> int:
+        """The time of its first snapshot, or 0."""
+        return self.files.snapshots[0].time if self.files.snapshots else 0
+
+
+def part_named(folder: str) -> Part | None:
+    """Return the part that a folder's name, path or URL stands for, or None."""
+    match = _NAME.fullmatch(os.path.basename(folder))
+    return None if match is None else Part(int(match[1]), match[2], match[3])
+
+
+def owner_named(folder: str) -> Owner:
+    """Return the cluster that a part's folder is named after. A copy named `2026-12-28` may belong to any."""
+    part = part_named(folder)
+    if part is None or not len(part.identity) == len(part.cluster_id) == ID_LENGTH:
+        return Owner()
+    return Owner(part.identity, part.cluster_id)
+
+
+def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
+    """Return the parts of an archive, oldest first. Raises `OSError`."""
+    found: dict[Part, PartContent] = {}
+    for part in sorted(filter(None, map(part_named, archive.folders()))):
+        sizes = archive.sub(part.name).sizes()
+        if any(files := listing(sizes)):
+            found[part] = PartContent(sizes, files)
+    return found
+
+
+def rivals(parts: dict[Part, PartContent]) -> list[Part]:
+    """Return the rivals of the last of these parts (rule 2). The time of a segment is rounded up."""
+    *earlier, last = parts
+    return [
+        part for part in earlier if part.number == last.number or parts[part].files.written >= parts[last].began + 2
+    ]
+
+
+def describe_parts(archive: ArchivePlace, parts: dict[Part, PartContent], chosen: list[Part]) -> str:
+    """Return the folders of the chosen parts, and when each was last written."""
+    times = {part: local_time(parts[part].files.written) for part in chosen}
+    return ", ".join(f"{archive.sub(part.name)} (last written at {time})" for part, time in times.items())
+
+
+def restore_command(location: str, directory: Path, address: str) -> str:
+    """Return the command that restores an archive in place of the node with this directory and address. If the
+    directory is in use, the command creates another one beside it."""
+    target = Path(os.path.abspath(directory))
+    while node_files_in(target):
+        target = Path(f"{target}-restored")
+    words = [str(target), *([] if address == NO_NETWORK else ["--address", address])]
+    return f"replidict restore {for_shell(location)} {shlex.join(words)}"
+
+
+def restore_advice(location: str, directory: Path, address: str) -> str:
+    """Return what to do about an archive that has the data of another cluster."""
+    return (
+        f"To get that data back, run `{restore_command(location, directory, address)}` on one machine, start its node "
+        "with that directory, and let the others join it. To begin with an empty dict, give another archive"
+    )

@@ -1,0 +1,486 @@
+"""Rebuilds an earlier state of a dict from an archive, with the ordinary state machine.
+
+Rules:
+
+1. A replay starts from the newest snapshot that is not too new, and never crosses a gap in the log.
+2. The state at a revision is the one just before the next revision begins, even in the middle of a log entry. So it
+   includes what was changed since without a revision, such as a ttl or the attempts of a job.
+3. The state at a time ends before the first write that may be later (see `stamps`). If the archive can't tell when the
+   writes before that were made, there is no such state.
+4. A state from before the latest part began comes from the latest of the earlier parts that has it.
+5. Stamps from a wrong clock are dated by those around them (see `timeline`). If a time is still ambiguous, it means its
+   first occurrence. That state can be read, but nothing may be reverted or restored to it.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import NoReturn, TypeAlias, TypeVar
+
+from typing_extensions import override
+
+from replidict.errors import HistoryLost, StorageError, brief, counted, raise_copy
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.guard import TokenGuard
+from replidict.fsm.digest import NoDigest
+from replidict.fsm.outcomes import Changes
+from replidict.fsm.queue_operations import adopt_new
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import Codec
+from replidict.fsm.values.equality import canonical_key
+from replidict.messages.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.progress import Progress, no_progress, share_of
+from replidict.runtime.wall_times import TOLERANCE, is_impossible
+from replidict.storage.archive import value_file
+from replidict.storage.archive.files import Owner, SnapshotFile, local_time
+from replidict.storage.archive.sources import BEGINNING, Contents, identity_in, open_source
+from replidict.storage.archive.stamps import Stamp, stamp_of
+from replidict.storage.archive.timeline import Stamped, ends_at, segments_around
+from replidict.version import OLDEST
+
+logger = Logger(__name__)
+
+T = TypeVar("T")
+
+When: TypeAlias = int | dt.datetime | None
+
+TRIES = 5
+"""How often a read begins if files vanish under it, because they are being merged or pruned."""
+
+_NEVER = 2**63 - 1
+
+
+def has_vanished(error: Exception) -> bool:
+    """Whether a read has failed because a file was deleted after it was listed."""
+    return isinstance(error.__cause__, FileNotFoundError)
+
+
+def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
+    """Call `read` with what an archive contains now."""
+    for _ in range(TRIES - 1):
+        try:
+            return read(open_source(location))
+        except StorageError as error:
+            if not has_vanished(error):
+                raise
+    return read(open_source(location))
+
+
+# -- the state machine ------------------------------------------------------------------------------------------------
+
+
+class _AtLimit(BaseException):
+    """Interrupts a log entry. It is no `Exception`, because the state machine would take that for a failure."""
+
+
+class Replay(StateMachine):
+    """A state machine that starts from a snapshot, and can stop at any revision."""
+
+    def __init__(
+        self, source: Contents, base: SnapshotFile, codec: Codec, progress: Progress = no_progress, limit: int = _NEVER
+    ) -> None:
+        """`limit` is the last revision to be made. Raises `StorageError` if the snapshot can't be read."""
+        self._limit = limit
+        self._revision = 0
+        super().__init__(codec, _NEVER)
+        loaded = 0 if base is BEGINNING else 0.5
+        self.source = source
+        self._report = share_of(progress, loaded, 1)
+        try:
+            state, self.term = source.load(base, share_of(progress, 0, loaded))
+        except StorageError as error:
+            raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
+        self.restore(state)
+        self._digest = NoDigest()
+        self.stamp: Stamp | None = None
+        """The stamp that belongs to the entry that was applied last, if it is known."""
+        self._now = time.time()
+        self._latest: float = 0 if is_impossible(base.time, self._now) else base.time  # the latest trusted time
+        self.epoch = (self._latest or self._now) - self.coordination.clock.now / 1000
+        """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
+        self.ambiguity: HistoryLost | None = None
+        """Names the revisions to choose from, if the time that was asked for may also mean another state (rule 5)."""
+        self.highest_revision = 0
+        """The highest revision that the names of the archive's snapshots show, also after this state."""
+        self._base = base
+        self._values = value_file.ValueFile()
+        self.rose_at: int | None = None
+        """The index of the first entry since the last write that closed the way back to an earlier release."""
+        self._written: float | None = None  # when the last revision was made
+
+    def describe(self) -> str:
+        """Say which revision and cluster this state belongs to, and when it was written."""
+        when = "its time is unknown" if self._revision else "the empty dict"
+        if self._written is not None:
+            when = f"written at {local_time(self._written)}"
+        elif self._base.time and self._revision == self._base.revision:
+            when = f"as saved at {local_time(self._base.time)}"
+        elif self._base.time:
+            when = f"written after a snapshot of {local_time(self._base.time)}"
+        return describe_state(self._revision, self.source.owner.cluster_id, when)
+
+    def refuse_if_ambiguous(self) -> None:
+        """Raise `HistoryLost` unless data may be replaced with this state (rule 5)."""
+        if self.ambiguity is not None:
+            raise_copy(self.ambiguity)
+
+    def refuse_as_latest(self, why: str) -> NoReturn:
+        """Discard this state, and raise a `StorageError` that says how to get it although it may lack writes."""
+        keys = len(self.items)
+        self.discard()
+        raise StorageError(
+            f"{why}. Because of that, the last state that can be saved is {self.describe()}, with "
+            f"{counted(keys, 'key')}. Any later writes are missing from it. If no other member, archive or backup has "
+            f"more, repeat this with --at {self.revision}, or give that revision in Python"
+        )
+
+    def before_rise(self) -> Replay:
+        """Return this revision as it was before the feature level rose, so that the previous release can open it."""
+        if self.rose_at is None:
+            return self
+        self.discard()
+        earlier = Replay(self.source, self._base, self._codec)
+        earlier.run(self.rose_at - 1)
+        return earlier
+
+    def discard(self) -> None:
+        """Free the keys now. A state machine has reference cycles, so they would stay until the next collection."""
+        self.items.clear()
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether the archive has no later entry."""
+        return self.applied_index == self.source.last_index
+
+    @property
+    @override
+    def revision(self) -> int:
+        return self._revision
+
+    @revision.setter
+    def revision(self, revision: int) -> None:
+        if revision > self._limit:  # every operation raises the revision before it changes a key
+            raise _AtLimit
+        self._revision = revision
+
+    @override
+    def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
+        return None if self._revision + len(operations) > self._limit else super()._put_all(operations)
+
+    @override
+    def _perform(self, operation: cmd.Operation, checks: TokenGuard | None = None) -> cmd.Result:
+        if self._revision == self._limit and type(operation) is cmd.FinishJob:
+            raise _AtLimit  # it forgets the job before it raises the revision
+        return super()._perform(operation, checks)
+
+    def run(self, last: int, after_entry: Callable[[], None] | None = None) -> None:
+        """Apply the log up to the index `last`, or until the last revision is complete. Raises `StorageError`."""
+        first = self.applied_index
+        with suppress(_AtLimit):
+            for entries in self._segments(last):
+                for entry in entries:
+                    self._apply_entry(entry)
+                    if after_entry is not None:
+                        after_entry()
+                self._move_to_file(self.take_changes())
+                self.take_events()
+                self._report((self.applied_index - first) / (last - first))
+        if self.coordination.queues.series:
+            adopt_new(self, self._changes.rows)  # an interrupted batch has not got to this
+        self.settled = self._revision
+        self.take_changes()
+        self.take_events()
+        self.source.check_owner(Owner(identity_in(self.system_rows)), f"the first segment of {self.source.name}")
+        self._report(1.0)
+
+    def _move_to_file(self, changes: Changes) -> None:
+        """Move the new values out of memory, if the state is large."""
+        if self.item_bytes > value_file.MEMORY_BYTES:
+            keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
+            for key in keys:
+                if (item := self.items.get(key)) is not None:
+                    if self.quotas:  # or its order of eviction would keep the old item in memory
+                        self.quotas.before_change(key, item)
+                    self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
+            if self.quotas:
+                self.quotas.settle(self.items)
+
+    def _segments(self, last: int) -> Iterator[list[Entry]]:
+        try:
+            yield from self.source.entries(self.applied_index, last)
+        except StorageError as error:
+            later = [file.revision for file in self.source.snapshots if file.index > self.applied_index]
+            more = f", and again from revision {later[0]} on" if later else ""
+            raise StorageError(
+                f"{error}. The archive can be read up to revision {self._revision}{more}"
+            ) from error.__cause__
+
+    def _apply_entry(self, entry: Entry) -> None:
+        if (stamp := stamp_of(entry.command)) is not None:
+            self.stamp = stamp
+            # By a clock that was behind, keys would seem to have expired, and a revert would not bring them back.
+            if stamp.time >= self._latest - TOLERANCE and not is_impossible(stamp.time, self._now):
+                self._latest = max(self._latest, stamp.time)
+                self.epoch = stamp.time - stamp.cluster_ms / 1000
+        before = self._revision
+        level = self.level
+        try:
+            self.apply(entry.index, entry.command)
+        finally:
+            if self._revision != before and self.stamp is not None:
+                self._written = self.stamp.time
+            is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
+            if self._revision != before or (is_write and self._limit == _NEVER):
+                self.rose_at = None
+            elif self.level > level >= OLDEST.level and self.rose_at is None:
+                self.rose_at = entry.index
+        self.term = entry.term
+
+
+def describe_state(revision: int, cluster_id: str, when: str) -> str:
+    """Name a state for the person who is about to go back to it."""
+    return f"revision {revision} of the cluster {cluster_id or '(unknown)'}, {when}"
+
+
+def _without(source: Contents, base: SnapshotFile) -> str:
+    others = ", ".join(str(file.revision) for file in source.snapshots if file is not base)
+    if not others:
+        return "There is no other snapshot"
+    return f"Move it away, so that a replay starts from another revision: {others}"
+
+
+# -- states -----------------------------------------------------------------------------------------------------------
+
+
+def check_when(when: object) -> None:
+    """Raise `TypeError` or `ValueError` unless `when` is a revision, an aware `datetime`, or None."""
+    if isinstance(when, dt.datetime):
+        if when.utcoffset() is None:
+            raise ValueError(f"{when} has no time zone: use datetime.now(UTC), or astimezone() for the local one")
+    elif when is not None and (not isinstance(when, int) or isinstance(when, bool)):
+        raise TypeError(f"{brief(when)} is neither a revision nor a datetime")
+    elif when is not None and when < 0:
+        raise ValueError(f"{when} is not a revision: revisions begin at 0")
+
+
+def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no_progress) -> Replay:
+    """Return the state at a revision, at a time, or at the end. Raises `HistoryLost` or `StorageError`."""
+    if isinstance(when, dt.datetime) and when.timestamp() > max(time.time(), source.written) + 60:
+        logger.warning("%s is in the future, so the latest state of %s is used. Check its time zone", when, source.name)
+    replay = _state_in_any_part(source, when, codec, progress)
+    replay.highest_revision = max((file.revision for file in source.snapshots), default=0)
+    return replay
+
+
+def _state_in_any_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
+    try:
+        return _state_in_part(source, when, codec, progress)
+    except HistoryLost:
+        for part in reversed(source.earlier):
+            if _may_be_in(part, when, source):
+                with suppress(HistoryLost):
+                    return _state_in_part(part, when, codec, progress)
+        raise
+
+
+def best_state(source: Contents, when: When, codec: Codec, progress: Progress = no_progress) -> Replay:
+    """Like `state_at`. But the latest state of a node doesn't need its history, if that turns out to be damaged."""
+    try:
+        return state_at(source, when, codec, progress)
+    except (HistoryLost, StorageError) as error:
+        database = None if when is not None or has_vanished(error) else source.without_history()
+        if database is None:
+            raise
+        logger.warning("%s has a damaged history, so its intact database is used. See `replidict inspect`", source.name)
+    return state_at(database, None, codec, progress)
+
+
+def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
+    """Whether to look for a state in an earlier part (rule 4). That part's last state must not pass for a later time,
+    whose state may have been pruned from the latest part."""
+    if when is None or not latest.snapshots:
+        return False
+    first = latest.snapshots[0]
+    return when < first.revision if isinstance(when, int) else when.timestamp() <= min(earlier.written, first.time + 1)
+
+
+def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
+    if isinstance(when, int):
+        base = next((file for file in reversed(source.snapshots) if file.revision <= when), None)
+        if base is None:
+            raise history_lost(source, codec, f"revision {when}")
+        replay = Replay(source, base, codec, progress, when)
+        replay.run(source.reach(base.index))
+        if replay.revision < when:
+            replay.discard()
+            raise history_lost(source, codec, f"revision {when}", replay)
+        return replay.before_rise()
+    if when is None:
+        return _state_at_index(source, source.last_index, when, codec, progress)
+    seconds = when.timestamp()
+    marks = _stamps_around(source, seconds)
+    ends = ends_at(marks, seconds, time.time(), source.last_index)
+    if len(ends) == 1:
+        logger.warning("%s has times from a wrong clock, so it dates those writes by the others", source.name)
+        before = [mark.entry for mark in marks if mark.entry <= ends[0]]
+        index = ends[0] if before and source.reach(before[-1]) >= ends[0] else None
+        return _state_at_index(source, index, when, codec, progress)
+    ambiguity = _ambiguity(source, ends, when, codec) if ends else None
+    try:
+        replay = _state_at_index(source, _index_at(source, seconds), when, codec, progress)
+    except HistoryLost as error:
+        raise ambiguity or error from None
+    replay.ambiguity = ambiguity
+    return replay
+
+
+def _ambiguity(source: Contents, ends: list[int], when: dt.datetime, codec: Codec) -> HistoryLost | None:
+    """Return an error that names the revisions at these indexes, or None if they are all the same."""
+    revisions: set[int] = set()
+    is_complete = True
+    for index in ends:
+        base = _base_for(source, index)
+        if base is None:
+            is_complete = False
+        else:
+            revisions.add(_revision_at(source, base, index, codec))
+    if not revisions or (is_complete and len(revisions) == 1):
+        return None
+    choices = [f"revision {each}" for each in sorted(revisions)] + ([] if is_complete else ["one that it lacks"])
+    return HistoryLost(
+        f"{when.isoformat(' ', 'seconds')} is ambiguous in {source.name}, because a clock is or was wrong. It may mean "
+        f"{' or '.join(choices)}. Compare them with `replidict history`, and give a revision instead of the time",
+        min(revisions),
+        max(revisions),
+    )
+
+
+def _base_for(source: Contents, index: int) -> SnapshotFile | None:
+    """Return the snapshot from which a replay leads to an index, if there is one."""
+    base = next((file for file in reversed(source.snapshots) if file.index <= index), None)
+    return None if base is None or source.reach(base.index) < index else base
+
+
+def _revision_at(source: Contents, base: SnapshotFile, index: int, codec: Codec) -> int:
+    replay = Replay(source, base, codec)
+    replay.run(index)
+    replay.discard()
+    return replay.revision
+
+
+def _state_at_index(
+    source: Contents, index: int | None, when: dt.datetime | None, codec: Codec, progress: Progress
+) -> Replay:
+    """Return the state at the index that was found for a time, or for the end. `index` is None if there is none."""
+    what = "its latest state" if when is None else f"the state at {when.isoformat(' ', 'seconds')}"
+    base = None if index is None else _base_for(source, index)
+    if index is None or base is None:
+        if when is not None and source.segments and not any(file.time for file in source.segments):
+            what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
+        raise history_lost(source, codec, what)
+    replay = Replay(source, base, codec, progress)
+    replay.run(index)
+    if source.damage is not None and source.damage.may_lack_writes and replay.is_at_end:
+        replay.refuse_as_latest(source.damage.text)
+    return replay if when is None else replay.before_rise()
+
+
+def _index_at(source: Contents, seconds: float) -> int | None:
+    """Return the last index at a time (rule 3), or None if that is unknown."""
+    index = source.last_index
+    is_known = seconds >= time.time()
+    later = next((file for file in source.segments if file.time > seconds), None)
+    if later is not None:
+        doubtful: Stamp | None = None  # the writes of this second, which follow `index`, may be too late
+        for at, stamp in _stamps(source, later.first - 1):
+            if doubtful is not None and not (0 < stamp.previous <= seconds):
+                break
+            is_known = is_known or doubtful is not None or 0 < stamp.previous <= seconds or stamp.time <= seconds
+            doubtful, index = (stamp, at - 1) if stamp.until > seconds else (None, source.reach(at))
+            if max(stamp.time, stamp.unadjusted) > seconds:
+                break
+    if is_known:
+        return index
+    first = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
+    if any(first <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
+        return index
+    base = max((file.index for file in source.snapshots if 0 < file.time <= seconds - 1), default=None)
+    if base is None or not first - 1 <= base <= index:
+        return None
+    unchanged = not any(cmd.changes_state(each.command) for part in source.entries(base, index) for each in part)
+    return index if unchanged else None
+
+
+def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
+    for entries in source.entries(after, source.reach(after)):
+        yield from ((entry.index, stamp) for entry in entries if (stamp := stamp_of(entry.command)))
+
+
+def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
+    """Return the stamps that show what a time means. Damaged segments are left out, so that they don't keep anyone
+    from an earlier state."""
+    after = 0
+    found: list[Stamped] = []
+    for file in segments_around(source.segments, seconds, time.time()):
+        try:
+            entries = source.read(file)[max(after + 1 - file.first, 0) :]
+        except StorageError as error:
+            if has_vanished(error):
+                raise
+            continue
+        found += (Stamped(each.index, each.term, stamp) for each in entries if (stamp := stamp_of(each.command)))
+        after = file.last
+    return found
+
+
+def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> HistoryLost:
+    """Return an error that says what the archive has instead. `ended` is a replay that has met a gap or the end."""
+    parts: dict[int, list[SnapshotFile]] = {}
+    for file in source.snapshots:
+        parts.setdefault(source.reach(file.index), []).append(file)
+    has = []
+    current = 0
+    for last, files in parts.items():
+        current = files[-1].revision
+        if ended is not None and ended.applied_index == last:
+            current = ended.revision
+        elif last > files[-1].index:
+            with suppress(StorageError):
+                current = _revision_at(source, files[-1], last, codec)
+        has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
+    text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
+    for last in parts:
+        text += "".join(f". {each}" for each in gap_after(source, last))
+    text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
+    if source.earlier:
+        listed = ", ".join(f"{part.name} (up to {local_time(part.written)})" for part in source.earlier)
+        text += f". For the time before a restore, read an earlier part instead: {listed}"
+    return HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
+
+
+def _period(source: Contents, base: SnapshotFile, last: int) -> str:
+    """Describe the times that the log covers from a snapshot on."""
+    times = [file.time for file in source.segments if file.time and base.index < file.last <= last]
+    if not times:
+        return ""
+    first = base.time
+    if base is BEGINNING:
+        with suppress(StorageError):
+            first = next(_stamps(source, 0))[1].until
+    return f" (from {local_time(first or times[0])} to {local_time(max(times))})"
+
+
+def gap_after(source: Contents, index: int) -> Iterator[str]:
+    """Describe the gap after an index, if there is one."""
+    following = [first - 1 for first, _ in source.spans if first > index + 1]
+    following += [file.index for file in source.snapshots if file.index > index]
+    if following:
+        yield (
+            f"The log entries {index + 1} to {min(following)} were never archived, or the file {index + 1:012d}-*.log "
+            "is missing"
+        )

@@ -1,0 +1,68 @@
+"""Creates the directory of a new node from an archive, a node's directory or a backup."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import sqlite3
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from replidict.errors import StorageError
+from replidict.fsm.values.codec import Codec
+from replidict.runtime.progress import Progress, no_progress, reported, share_of
+from replidict.storage import schema, snapshot
+from replidict.storage.archive.files import listing, local_time
+from replidict.storage.archive.parts import parts_of
+from replidict.storage.archive.places import Folder
+from replidict.storage.archive.replay import Replay, When, best_state, check_when, describe_state, reading
+from replidict.storage.archive.sources import backup_at
+
+
+class Restored(NamedTuple):
+    """Which state was restored, and from where."""
+
+    source: str
+    description: str
+
+
+def restore(
+    location: str | os.PathLike[str],
+    path: Path,
+    address: str,
+    when: When,
+    codec: Codec,
+    progress: Progress = no_progress,
+) -> Restored:
+    """Create a node at `path` with the state that an archive had at a revision or time, as `snapshot.restore` does for
+    a backup. Raises `HistoryLost` or `StorageError`."""
+    check_when(when)
+    with suppress(OSError):  # creating the node reports that
+        if parts_of(Folder(path)) or any(listing(os.listdir(path))):
+            raise StorageError(f"{path} is an archive, and a node in it would hide that. Give an empty directory")
+    if when is None and (backup := backup_at(location)):
+        revision = snapshot.restore(backup, path, address, progress)
+        origin = snapshot.describe(backup).origin
+        assert origin is not None
+        saved = f"as saved at {local_time(dt.datetime.fromisoformat(origin.taken_at).timestamp())}"
+        return Restored(str(backup), describe_state(revision, origin.cluster_id, saved))
+    snapshot.refuse_a_node(path)
+    state = reading(location, partial(best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
+    state.refuse_if_ambiguous()
+    if state.is_at_end and not isinstance(when, int) and (lost := state.source.lost_database):
+        state.refuse_as_latest(f"{lost} is missing")
+    snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
+    state.discard()
+    return Restored(state.source.name, state.describe())
+
+
+def _write(state: Replay, progress: Progress, db: sqlite3.Connection) -> schema.Applied:
+    count = len(state.items)
+    items = reported(state.items.values(), count, progress)
+    rows = ((item.position, item.key, item.value, item.revision) for item in items)
+    db.executemany("INSERT INTO state VALUES (?, ?, ?, ?, ?)", ((*row, schema.state_crc(*row)) for row in rows))
+    progress(1.0)
+    schema.put_system_rows(db, state.system_rows.copy())
+    return schema.Applied(state.applied_index, state.term, state.revision, state.next_position, count)

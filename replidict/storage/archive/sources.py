@@ -1,0 +1,502 @@
+"""`Contents`: what an archive contains at one moment, be it a folder, a node's directory or a single backup."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from math import inf
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from typing_extensions import override
+
+from replidict.errors import DamagedStorageError, StorageError
+from replidict.fsm import commands as cmd
+from replidict.fsm.state_machine import LoadedState
+from replidict.messages.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.paths import FILE_NAME
+from replidict.runtime.progress import Progress, no_progress
+from replidict.storage import directory_lock, high_water_mark, schema, snapshot
+from replidict.storage.archive.files import Files, Owner, SegmentFile, SnapshotFile, latest_time, listing, read_segment
+from replidict.storage.archive.node_files import (
+    COMMITTED,
+    HISTORY,
+    UNREADABLE,
+    CommitMark,
+    automatic_snapshots,
+    node_ids,
+    snapshots_of,
+)
+from replidict.storage.archive.parts import describe_parts, owner_named, part_named, parts_of, rivals
+from replidict.storage.archive.places import ArchivePlace, Folder
+from replidict.storage.archive.urls import place_at
+from replidict.storage.archive.value_file import ValueFile
+from replidict.storage.damage import FAILURES, is_unreadable
+from replidict.storage.database import check_format
+from replidict.storage.directory import DIVERGED, JOINING, SUPERSEDED, check_sqlite, read_note
+from replidict.storage.log import LAST_ENTRY, log_rows
+from replidict.storage.offline import Finding, find_damage, out_of_memory
+from replidict.storage.state.state_table import load_state
+from replidict.storage.write_ahead_log import reading_database
+
+logger = Logger(__name__)
+
+BEGINNING = SnapshotFile("", 0, 0, 0)
+"""Stands for the empty state before the first log entry."""
+
+
+class Loaded(NamedTuple):
+    """The state in a snapshot, and the term of its last entry."""
+
+    state: LoadedState
+    term: int
+
+
+def open_source(location: str | os.PathLike[str]) -> Contents:
+    """Find out what an archive contains now. Raises `StorageError` if there is none, or it can't be read."""
+    check_sqlite()
+    return _open_place(place_at(location))
+
+
+def _open_place(place: ArchivePlace) -> Contents:
+    try:
+        if isinstance(place, Folder):
+            path = place.path
+            if path.is_file():
+                return _of_backup(path)
+            if (path / JOINING).is_file() and not (path / FILE_NAME).exists():
+                raise _without_data(path)
+            if (path / FILE_NAME).exists() or (path / HISTORY).is_dir() or automatic_snapshots(path):
+                return _NodeContents(path)
+            if not path.exists():
+                raise StorageError(f"{path}: there is no such archive, directory of a node, or backup")
+        return _of_latest_part(place)
+    except OSError as error:
+        raise StorageError(f"{place}: can't be read: {error}") from error
+
+
+def _without_data(path: Path) -> StorageError:
+    """Return the error for a node that has received nothing from its cluster."""
+    return StorageError(
+        f"{path} has no data: its node has not received the dict yet, because it is new or is being repaired. Use "
+        f"another member, the cluster's archive or a backup{_hint_at_old_files(path)}"
+    )
+
+
+def _hint_at_old_files(path: Path) -> str:
+    """Return a sentence about the files that a repair has set aside in a node's directory, if there are any."""
+    folders = sorted(file.parent for file in path.glob(f"*/**/{FILE_NAME}"))
+    if not folders:
+        return ""
+    hint = f". What it had before a repair is in {' and '.join(map(str, folders))}, which can be restored, too"
+    left = [name for name in snapshot.node_files_in(path) if name != JOINING]
+    if left and FILE_NAME not in left:
+        hint += f". First move {', '.join(left)} there, because the repair was interrupted"
+    return hint
+
+
+def backup_at(location: str | os.PathLike[str]) -> Path | None:
+    """Return the path of the backup that a location names, or None if it isn't a file on this machine."""
+    place = place_at(location)
+    return place.path if isinstance(place, Folder) and os.path.isfile(place.path) else None
+
+
+def _of_latest_part(place: ArchivePlace) -> Contents:
+    """Read the latest part of an archive that members upload to. `place` may also be one of its parts."""
+    if not (parts := parts_of(place)):
+        return _of_folder(place)
+    *earlier, latest = parts
+    if len(tied := [part for part in parts if part.number == latest.number]) > 1:
+        raise StorageError(
+            f"{place}: several clusters have begun a part at once, so none is the latest: "
+            f"{describe_parts(place, parts, tied)}. Give the right one's folder, or move the others away"
+        )
+    if found := rivals(parts):
+        logger.warning(
+            "reading the latest part, %s, although an earlier cluster kept uploading after it had begun: %s. If the "
+            "latest part is only that of a trial copy, give the earlier one's folder instead",
+            describe_parts(place, parts, [latest]), describe_parts(place, parts, found),
+        )  # fmt: skip
+    source = Contents(place.sub(latest.name), parts[latest].files)
+    source.earlier = [
+        Contents(place.sub(part.name), parts[part].files) for part in earlier if part.identity == latest.identity
+    ]
+    return source
+
+
+def _of_folder(place: ArchivePlace) -> Contents:
+    """Read a folder that has no parts. Refuses one above several archives or nodes, whose files would be mixed."""
+    folders: dict[str, list[str]] = {}
+    for name in place.names():
+        folder, _, file = name.rpartition("/")
+        if file == FILE_NAME or any(listing([file])):
+            folders.setdefault(folder, []).append(file)
+    if not folders or "" in folders:
+        return Contents(place, listing(folders.get("", [])))
+    found = {each.rpartition("/")[0] if part_named(each) else each.partition(f"/{HISTORY}/")[0] for each in folders}
+    if len(found) > 1:
+        listed = ", ".join(str(place.sub(each)) for each in sorted(found))
+        raise StorageError(f"{place} has several archives or nodes in it. Give one of them: {listed}")
+    return _open_place(place.sub(found.pop()))
+
+
+def _of_backup(path: Path) -> Contents:
+    found = snapshot.describe(path)
+    taken = (
+        path.stat().st_mtime if found.origin is None else dt.datetime.fromisoformat(found.origin.taken_at).timestamp()
+    )
+    source = Contents(
+        Folder(path.parent), Files([SnapshotFile(path.name, found.index, found.revision, int(taken))], [])
+    )
+    source.name = str(path)
+    source.owner = Owner()
+    return source
+
+
+class Contents:
+    """The files of an archive. Reading one raises `StorageError`, which is caused by a `FileNotFoundError` if the file
+    has been deleted since."""
+
+    damage: Finding | None = None
+    """What is wrong with the database or missing from it, if this is a node's directory."""
+
+    lost_database: Path | None = None
+    """The missing database, if this is a directory in which a node has run, and not just a copy of its history."""
+
+    def __init__(self, place: ArchivePlace, files: Files) -> None:
+        """Raises `StorageError` if there are no files."""
+        self.place = place
+        self.name = str(place)
+        self.earlier: list[Contents] = []
+        """The parts of the clusters that this one was restored or recovered from, oldest first."""
+        self.owner = owner_named(self.name)
+        """The cluster that all files must belong to, as far as it is known yet."""
+        self.written = files.written
+        snapshots, self.segments = files
+        if not snapshots and not self.segments:
+            raise StorageError(f"{place} is no archive: it has neither a snapshot nor a segment of the log")
+        self.unreadable = [file for file in snapshots if file.index == UNREADABLE]
+        self.spans = _spans(self.segments)
+        """The first and last index of each part of the log that has no gap."""
+        beginning = [BEGINNING] if self.spans and self.spans[0][0] == 1 else []
+        self.snapshots = beginning + [file for file in snapshots if file.index != UNREADABLE]
+        """The states from which a replay can start, oldest first."""
+        self.last_index = max([0, *(file.index for file in snapshots), *(last for _, last in self.spans)])
+
+    def check_owner(self, owner: Owner, where: str) -> None:
+        """Raise `StorageError` if the file `where` has another owner than the others."""
+        if not self.owner.may_be(owner):
+            raise StorageError(f"{where} belongs to another cluster than the rest of the archive")
+        self.owner = Owner(*map(max, self.owner, owner))
+
+    def without_history(self) -> Contents | None:
+        """Return the latest states as an intact node's database has them, or None if this is something else."""
+        return None
+
+    def reach(self, index: int) -> int:
+        """Return the last index to which the log leads from this one, without a gap."""
+        return next((last for first, last in self.spans if first <= index + 1 <= last), index)
+
+    def entries(self, after: int, last: int) -> Iterator[list[Entry]]:
+        """Yield the entries up to `last`, which must not be beyond `reach(after)`, one segment at a time."""
+        segments = self.segments
+        at = 0
+        while after < last:
+            best = segments[at]
+            while at < len(segments) and segments[at].first <= after + 1:
+                best = max(best, segments[at], key=lambda file: file.last)
+                at = at + 1
+            yield self.read(best)[after + 1 - best.first : last + 1 - best.first]
+            after = best.last
+
+    def read(self, file: SegmentFile) -> list[Entry]:
+        """Return the entries of a segment."""
+        return read_segment(self.place, file, self.check_owner)
+
+    def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
+        """Return the state in a snapshot."""
+        if file is BEGINNING:
+            return Loaded(LoadedState([], [], index=0, revision=0, next_position=1), 0)
+        where = f"{self.place}/{file.name}"
+        try:
+            with self.place.local(file.name) as path:
+                try:
+                    found, state = snapshot.load(path, progress, ValueFile().make_item)
+                except StorageError as error:
+                    raise StorageError(str(error).replace(str(path), where, 1)) from error.__cause__
+        except OSError as error:
+            raise StorageError(f"{where}: can't be read: {error}") from error
+        if (found.index, found.revision) != (file.index, file.revision):
+            raise StorageError(f"{where}: damaged: it has revision {found.revision}, at log entry {found.index}")
+        cluster_id = "" if found.origin is None else found.origin.cluster_id
+        self.check_owner(Owner(identity_in(state.other_rows), cluster_id), where)
+        return Loaded(state, found.term)
+
+
+def identity_in(system_rows: Mapping[str, bytes]) -> str:
+    """Return the `Owner.identity` of a state."""
+    return system_rows.get("identity", b"").decode()
+
+
+def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
+    spans: list[tuple[int, int]] = []
+    for file in segments:
+        if spans and file.first <= spans[-1][1] + 1:
+            spans[-1] = spans[-1][0], max(spans[-1][1], file.last)
+        else:
+            spans.append((file.first, file.last))
+    return spans
+
+
+class _NodeContents(Contents):
+    """A node's directory, whether or not the node runs. The committed end of its Raft log counts as a segment. If no
+    snapshot leads there, its state table counts as one.
+
+    If the database is damaged, this has what can still be read.
+    """
+
+    def __init__(self, path: Path, *, with_history: bool = True) -> None:
+        self._path = path
+        self._with_history = with_history
+        self._tail = list[Entry]()
+        self._table: Loaded | None = None
+        file = path / FILE_NAME
+        if not file.exists():
+            super().__init__(Folder(path), self._history_alone())
+            logger.warning("%s is missing, so only the history is read, which lacks the latest writes", file)
+            if any((path / name).exists() for name in (directory_lock.NAME, high_water_mark.NAME)):
+                self.lost_database = file
+            return
+        try:
+            self.damage = find_damage(path)
+            with reading_database(file) as db:
+                files = self._read(db)
+                owner = _owner_of(db)
+        except (KeyError, TypeError, DamagedStorageError, schema.Damage, *FAILURES) as error:
+            text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
+            if not is_unreadable(error):
+                raise StorageError(
+                    f"{text}. Try again. To use the history without its newest changes, make a copy of the directory "
+                    "that lacks this file"
+                ) from error
+            if self.damage is not None and isinstance(error, DamagedStorageError):
+                text = self.damage.text  # it is more exact
+            self.damage = Finding(text, may_lack_writes=True)
+            files = self._history_alone()
+            owner = Owner()
+            if not any(files):
+                raise StorageError(
+                    f"{text}. The file is damaged, and the directory has no history. Use another member, the cluster's "
+                    "archive or a backup"
+                ) from error
+        except MemoryError as error:
+            raise out_of_memory(file) from error
+        super().__init__(Folder(path), files)
+        self.owner = owner
+        self._warn()
+
+    def _warn(self) -> None:
+        """Log why a node would not start from this directory as it is."""
+        if self.damage is not None:
+            cost = "the latest writes may be missing" if self.damage.may_lack_writes else "that part is not used"
+            logger.warning("%s. So %s", self.damage.text, cost)
+        for name in (DIVERGED, SUPERSEDED):
+            if (note := self._path / name).exists():
+                logger.warning("%s may differ from its cluster's data. %s", self._path, read_note(note))
+
+    def _history_alone(self) -> Files:
+        """Return the files that can be used without the database."""
+        histories = sorted(self._path.glob(f"{HISTORY}/*"), key=lambda each: each.stat().st_mtime)
+        newest = histories[-1].name if histories else ""
+        if len(histories) > 1:  # a wrong clock, or copying the directory, may have changed their order
+            logger.warning(
+                "%s has the histories of several nodes, and %s is read, because it seems to be the latest. To read "
+                "another one, move this one away", self._path, histories[-1],
+            )  # fmt: skip
+        found = automatic_snapshots(self._path)
+        snapshots = [each for each, node_id in found if len(histories) <= 1 or node_id == newest]
+        return Files(snapshots, self._segments(newest))
+
+    @override
+    def without_history(self) -> Contents | None:
+        is_intact = self.damage is None and (self._path / FILE_NAME).exists()
+        return _NodeContents(self._path, with_history=False) if is_intact else None
+
+    @override
+    def check_owner(self, owner: Owner, where: str) -> None:
+        """A recovered node keeps the snapshots of its old cluster, so only the identity has to agree."""
+        super().check_owner(Owner(owner.identity, self.owner.cluster_id or owner.cluster_id), where)
+
+    def _segments(self, node_id: str) -> list[SegmentFile]:
+        prefix = f"{HISTORY}/{node_id}"
+        return listing(f"{prefix}/{name}" for name in Folder(self._path / prefix).names()).segments
+
+    def _read(self, db: sqlite3.Connection) -> Files:
+        check_format(schema.format_of(db), self._path / FILE_NAME)
+        metadata = schema.read_metadata(schema.metadata_rows(db))
+        ids = node_ids(metadata["identity"], metadata.get("recovered"))
+        marked = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
+        mark = high_water_mark.read_mark(self._path) if self.damage is None else None
+        # Read the marks before the log, and list the segments after it, so that the log has what they leave out.
+        db.execute("BEGIN")
+        metadata = schema.read_metadata(schema.metadata_rows(db))
+        start = metadata["log_start"].index
+        applied = metadata["applied"]
+        try:
+            committed = self._committed(db, metadata, marked, 0 if mark is None else mark.applied)
+        except sqlite3.Error as error:
+            if not is_unreadable(error):
+                raise
+            self.damage = Finding(f"{self._path / FILE_NAME}: a page of its log can't be read", may_lack_writes=True)
+            committed = applied.index
+            if _is_only_member(metadata):
+                committed += len(_intact_entries(db, applied.index, LAST_ENTRY))
+        is_cut_short = self.damage is not None and self.damage.may_lack_writes
+        if not is_cut_short:
+            self._check_received(metadata, committed)
+            self._warn_of_undecided(db, committed)
+        if not self._with_history:
+            end = -inf
+        elif is_cut_short:
+            end = inf  # the history may have what the log has lost
+        else:
+            (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
+        segments = [each for each in self._segments(ids[-1]) if each.first <= end]
+        snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
+        after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
+        self._tail = _intact_entries(db, after, committed)
+        if after + len(self._tail) < applied.index:  # continue from the state table, which includes the damaged entry
+            self._note_damaged(after + len(self._tail) + 1, may_lack_writes=False)
+            start = applied.index
+            after = start
+            self._tail = _intact_entries(db, after, committed)
+        if after + len(self._tail) < committed:
+            committed = after + len(self._tail)
+            self._note_damaged(committed + 1, may_lack_writes=True)
+        if self._tail:
+            segments = [*segments, SegmentFile(FILE_NAME, after + 1, committed, latest_time(self._tail))]
+            segments.sort(key=lambda each: each[1:])
+        joined = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
+        if not (joined == 0 and segments) and not any(each.index >= joined for each in snapshots):
+            self._table = _load_table(db, applied)
+            snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
+        return Files(sorted(snapshots, key=lambda each: each[1:]), segments)
+
+    def _check_received(self, metadata: dict[str, Any], committed: int) -> None:
+        """Raise `StorageError` if the node has nothing from its cluster yet, and note if it has only a part."""
+        if not committed and not _is_only_member(metadata):
+            raise _without_data(self._path)
+        if committed < metadata.get("joined_at", 0):
+            text = f"{self._path} is incomplete: its node has received only a part of the cluster's data"
+            self.damage = Finding(text + _hint_at_old_files(self._path), may_lack_writes=True)
+
+    def _warn_of_undecided(self, db: sqlite3.Connection, committed: int) -> None:
+        """Log a warning if a stopped member has writes that its cluster may have acknowledged without telling it."""
+        if directory_lock.is_locked(self._path):
+            return
+        if any(map(_is_write, _intact_entries(db, committed, LAST_ENTRY))):
+            logger.warning(
+                "the last writes in %s are left out, because its node had not learned whether they were committed. "
+                "Another member may know, and `replidict recover` keeps them",
+                self._path,
+            )
+
+    def _note_damaged(self, index: int, *, may_lack_writes: bool) -> None:
+        if self.damage is None or may_lack_writes:
+            self.damage = Finding(f"{self._path / FILE_NAME}: log entry {index} can't be read", may_lack_writes)
+
+    def _committed(
+        self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int], applied: int
+    ) -> int:
+        """Return the index of the last entry that is known to be committed. `marked` is from the history's
+        `CommitMark`, and `applied` from the high-water mark."""
+        last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
+        if _is_only_member(metadata):
+            changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
+            if db.execute(changes, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone() is None:
+                known = last  # the only member commits whatever it has stored
+        if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", marked).fetchone():
+            known = max(known, marked[0])
+        known = max(known, applied)
+        return int(max(min(known, last), metadata["applied"].index))
+
+    def _last_written(self) -> int:
+        files = (self._path / FILE_NAME, self._path / f"{FILE_NAME}-wal")
+        return int(max(each.stat().st_mtime for each in files if each.exists()))
+
+    @override
+    def read(self, file: SegmentFile) -> list[Entry]:
+        return self._tail if file.name == FILE_NAME else super().read(file)
+
+    @override
+    def load(self, file: SnapshotFile, progress: Progress = no_progress) -> Loaded:
+        if file.name != FILE_NAME:
+            return super().load(file, progress)
+        table = self._table
+        self._table = None  # a replay changes the state, so it can be used only once
+        if table is not None:
+            return table
+        try:
+            with reading_database(self._path / FILE_NAME) as db:
+                db.execute("BEGIN")
+                applied = schema.read_metadata(schema.metadata_rows(db))["applied"]
+                if applied.index != file.index:  # like a snapshot that was pruned, this makes the read begin again
+                    raise FileNotFoundError("the node has saved a later state")
+                return _load_table(db, applied)
+        except (KeyError, schema.Damage, *FAILURES) as error:
+            raise StorageError(f"{self._path / FILE_NAME}: can't be read: {error}") from error
+
+
+def _is_write(entry: Entry) -> bool:
+    """Whether a log entry may have a program's write, and not only upkeep such as closing a session."""
+    try:
+        command = cmd.decode(entry.command)
+    except ValueError:  # a newer release wrote it
+        return True
+    return isinstance(command, cmd.Batch) and any(map(cmd.count_writes, command.operations))
+
+
+def _is_only_member(metadata: dict[str, Any]) -> bool:
+    members: schema.Members = metadata["members"]
+    return members.is_only_voter(metadata["identity"]) and not members.learners
+
+
+@contextmanager
+def _until_damage() -> Iterator[None]:
+    """Skip the rest of the block if it comes to a damaged row or page."""
+    try:
+        yield
+    except (schema.Damage, sqlite3.Error) as error:
+        if not is_unreadable(error):
+            raise
+
+
+def _owner_of(db: sqlite3.Connection) -> Owner:
+    """Return the cluster of a node's file. Its identity is left out if that row is damaged."""
+    rows: dict[str, bytes] = {}
+    if schema.has_system_rows(schema.format_of(db)):
+        with _until_damage():
+            found = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
+            rows = {name: data for name, data, crc in found if crc == schema.named_row_crc(name, data)}
+    return Owner(identity_in(rows), schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id)
+
+
+def _intact_entries(db: sqlite3.Connection, after: int, last: int) -> list[Entry]:
+    """Return the log entries after `after`, up to `last` or to the first one that is damaged or missing."""
+    entries: list[Entry] = []
+    with _until_damage():
+        rows = schema.checked(log_rows(db, schema.format_of(db), after + 1, last), schema.log_crc, "log entry {}")
+        with closing(rows):
+            for index, term, command, _ in rows:
+                if index != after + 1 + len(entries):
+                    break
+                entries.append(Entry(index, term, command))
+    return entries
+
+
+def _load_table(db: sqlite3.Connection, applied: schema.Applied) -> Loaded:
+    return Loaded(load_state(db, applied, make_item=ValueFile().make_item), applied.term)

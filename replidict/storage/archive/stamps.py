@@ -1,0 +1,104 @@
+"""Stamps: the leader's wall time, which it adds to the first write of each second. Only archives read them.
+
+A stamp is an extra element at the end of an encoded command, which decoders skip. So it costs no log entry, and the
+state machine never sees it.
+
+A stamp also has the time of the write before it, which makes the end of a quiet second exact, and the cluster's clock,
+which turns old deadlines into wall time.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from math import floor
+from typing import NamedTuple
+
+import msgspec
+
+from replidict.fsm import commands as cmd
+from replidict.storage.store import Store
+
+LEVEL = 5
+"""From this feature level on, every leader stamps its writes."""
+
+SET_BACK = 0.5
+"""If the wall clock has lost this many seconds between two stamps, it was set back."""
+
+_FIELDS = struct.Struct("<dddq")
+_HEAD = bytes((0xC7, _FIELDS.size, 1))  # MessagePack's `ext 8`, with the type 1
+_SIZE = len(_HEAD) + _FIELDS.size
+_PLAIN = cmd.encode(cmd.Batch(0, 0, 0, []))[0]  # the first byte of the longest command that gets stamps
+_elements = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Stamp(NamedTuple):
+    """When an entry was appended. The entries up to the next stamp were appended in the same second. Times are in
+    seconds since the epoch."""
+
+    time: float
+    previous: float
+    """When the write before this one was appended, or 0 if this leader doesn't know."""
+    unadjusted: float
+    """If the leader's clock was set back since the last stamp, the time that it would show otherwise. Else 0."""
+    cluster_ms: int
+    """The cluster's clock, to which the deadlines of keys refer."""
+
+    @property
+    def until(self) -> int:
+        """A time by which all entries up to the next stamp had been appended, by either setting of the clock."""
+        return floor(max(self.time, self.unadjusted)) + 1
+
+
+def stamped(command: bytes, stamp: Stamp) -> bytes:
+    """Return a command with a stamp. Its first byte has the number of its elements."""
+    return b"".join((bytes((command[0] + 1,)), memoryview(command)[1:], _HEAD, _FIELDS.pack(*stamp)))
+
+
+def stamp_of(command: bytes) -> Stamp | None:
+    """Return the stamp of a command, or None if it has none."""
+    # A value can end like a stamp, so the last element must be the stamp as a whole.
+    if command[-_SIZE : -_FIELDS.size] != _HEAD or len(_elements(command)[-1]) != _SIZE:
+        return None
+    return Stamp(*_FIELDS.unpack(command[-_FIELDS.size :]))
+
+
+class Stamper:
+    """Stamps the first write of each second, and of each term. Only the leader's thread uses it."""
+
+    def __init__(self, store: Store, cluster_ms: Callable[[], int], wall_clock: Callable[[], float]) -> None:
+        """`cluster_ms` returns the cluster's time."""
+        self._store = store
+        self._cluster_ms = cluster_ms
+        self._wall_clock = wall_clock
+        self._term = 0  # the term of the last stamp
+        self._stamp = Stamp(0.0, 0.0, 0.0, 0)
+        self._last = 0.0  # when the last write was appended
+        self._second = 0.0  # when the second of that write began
+
+    def __call__(self, command: bytes, term: int) -> bytes:
+        """Return a command as it is to be appended in this term."""
+        if not cmd.changes_state(command):
+            return command
+        if command[0] > _PLAIN:  # its sender has added elements, which must not pass for a stamp
+            command = cmd.encode(cmd.decode(command))
+        now = self._wall_clock()
+        previous = self._last
+        self._last = now
+        if previous <= now < self._second + 1 and term == self._term:
+            return command
+        # The file's level rises before the state's. A new cluster's rises only after its first write.
+        if self._store.file.format.level < LEVEL and self._store.member.pins.met_older:
+            return command
+        cluster_ms = self._cluster_ms()
+        unadjusted = 0.0
+        if term != self._term:
+            previous = 0.0
+        else:
+            expected = self._stamp.time + (cluster_ms - self._stamp.cluster_ms) / 1000
+            if now < previous or now < expected - SET_BACK:
+                unadjusted = max(previous, expected)
+        self._term = term
+        self._second = floor(now)
+        self._stamp = Stamp(now, previous, unadjusted, cluster_ms)
+        return stamped(command, self._stamp)

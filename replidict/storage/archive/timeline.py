@@ -1,0 +1,157 @@
+"""Finds a time in a log whose stamps may come from wrong clocks. It reads no clock, and does no I/O.
+
+Rules:
+
+1. A stamp from the future, or from a clock that was not set, is never trusted.
+2. If the clock was set back, then either it was ahead before, or it was behind afterwards. The log can't tell which, so
+   it is read both ways. Each reading distrusts the stamps that contradict it.
+3. A distrusted stamp is dated by the trusted ones around it, and by the cluster's clock. That is exact within a term.
+   Between two terms, the cluster's clock may have stood still, so it only gives bounds. A stamp that misses them
+   by no more than clocks ordinarily differ is taken to be that close to the truth.
+4. A time is ambiguous if the readings or the bounds disagree about which writes came before it.
+5. Any later stamp may show that a clock was wrong, but a long log is too costly to read. So it is read only a little
+   beyond the time, and beyond the last segment whose name shows a wrong clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
+from math import floor, inf
+from typing import NamedTuple
+
+from replidict.runtime.wall_times import EARLIEST, TOLERANCE, is_impossible
+from replidict.storage.archive.files import SegmentFile
+from replidict.storage.archive.stamps import Stamp
+
+SKEW = 2.0
+"""Times that are out of order by fewer seconds than this don't contradict each other."""
+
+LOOK_AHEAD = 32
+"""How many more segments are read (rule 5). A name has only the latest time in its segment, so it can hide a jump."""
+
+
+class Stamped(NamedTuple):
+    """The stamp of a log entry, with that entry's index and term."""
+
+    entry: int
+    term: int
+    stamp: Stamp
+
+    def time_of(self, other: Stamped) -> float:
+        """Return when another entry was appended, by this one's time and the cluster's clock."""
+        return self.stamp.time + (other.stamp.cluster_ms - self.stamp.cluster_ms) / 1000
+
+
+def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> list[SegmentFile]:
+    """Return the segments whose stamps `ends_at` needs for a time, in order (rule 5). They may overlap."""
+    stamped: list[SegmentFile] = []
+    for file in sorted(segments, key=lambda file: (file.first, -file.last)):
+        if file.time and not (stamped and file.last <= stamped[-1].last):
+            stamped.append(file)
+    earlier = list(takewhile(lambda file: file.time <= seconds, stamped))
+    first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
+    last = first
+    latest = 0
+    for at, file in enumerate(stamped):
+        latest = max(latest, file.time)
+        if file.time <= seconds + TOLERANCE or file.time < latest - TOLERANCE or is_impossible(file.time, now):
+            last = at
+    return stamped[first : last + 1 + LOOK_AHEAD]
+
+
+def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> list[int]:
+    """Return the indexes at which a log may have ended at a time, in order. `last` is the index at which it ends now.
+    The list is empty if no wrong clock affects that time, so that the stamps can be taken as they are."""
+    if seconds < EARLIEST:  # whoever asks for such a time means it by a clock that was not set
+        return []
+    if seconds > now + TOLERANCE:  # the reader's own clock may be behind
+        now = inf
+    marks = list(_with_unadjusted(log))
+    possible = [at for at, mark in enumerate(marks) if not is_impossible(mark.stamp.time, now)]
+    cuts = _cuts(marks, _if_behind(marks, possible), seconds, now)
+    cuts |= _cuts(marks, _if_ahead(marks, possible), seconds, now)
+    as_stamped = next((at for at, mark in enumerate(marks) if mark.stamp.time > seconds), len(marks))
+    if cuts == {as_stamped}:
+        return []
+    return sorted({_end_before(marks, cut, seconds, last) for cut in cuts})
+
+
+def _with_unadjusted(log: Iterable[Stamped]) -> Iterator[Stamped]:
+    """Yield the stamps. The first one after the clock was set back has a time by each setting, and comes twice."""
+    for mark in log:
+        if mark.stamp.unadjusted:
+            yield mark._replace(stamp=mark.stamp._replace(time=mark.stamp.unadjusted))
+        yield mark
+
+
+def _if_behind(marks: list[Stamped], possible: list[int]) -> set[int]:
+    """Return the positions of the stamps to trust if each clock was right until it was set back (rule 2)."""
+    trusted = set()
+    latest = -inf
+    for at in possible:
+        latest = max(latest, marks[at].stamp.time)
+        if marks[at].stamp.time > latest - SKEW:
+            trusted.add(at)
+    return trusted
+
+
+def _if_ahead(marks: list[Stamped], possible: list[int]) -> set[int]:
+    """Return the positions of the stamps to trust if each clock was right once it had been set back (rule 2)."""
+    trusted = set()
+    earliest = inf
+    following: Stamped | None = None
+    for at in reversed(possible):
+        mark = marks[at]
+        earliest = min(earliest, mark.stamp.time)
+        if following and following.term == mark.term and mark.stamp.time > following.time_of(mark) + TOLERANCE:
+            continue
+        if mark.stamp.time < earliest + SKEW:
+            trusted.add(at)
+            following = mark
+    return trusted
+
+
+def _cuts(marks: list[Stamped], trusted: set[int], seconds: float, now: float) -> set[int]:
+    """Return the position of the first stamp that may be later than a time, and that of the first one that is."""
+    first: int | None = None
+    for at, (earliest, latest) in enumerate(_bounds(marks, trusted, now)):
+        if first is None and latest > seconds:
+            first = at
+        if first is not None and earliest > seconds:
+            return {first, at}
+    return {len(marks)} if first is None else {first, len(marks)}
+
+
+def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
+    """Yield the earliest and the latest time at which each stamp may have been made (rule 3)."""
+    ahead = (marks[at] for at in sorted(trusted))
+    before: Stamped | None = None
+    after = next(ahead, None)
+    for at, mark in enumerate(marks):
+        if at in trusted:
+            before = mark
+            after = next(ahead, None)
+            yield mark.stamp.time, mark.stamp.time
+            continue
+        earliest = -inf if before is None else before.time_of(mark)
+        latest = now if after is None else after.time_of(mark)
+        if after is not None and after.term == mark.term:
+            earliest = latest
+        elif before is not None and before.term == mark.term:
+            latest = earliest
+        elif 0 <= earliest - mark.stamp.time <= TOLERANCE:
+            latest = min(latest, mark.stamp.time + TOLERANCE)
+        elif 0 <= mark.stamp.time - latest <= TOLERANCE:
+            earliest = max(earliest, mark.stamp.time - TOLERANCE)
+        yield min(earliest, latest), latest
+
+
+def _end_before(marks: list[Stamped], cut: int, seconds: float, last: int) -> int:
+    """Return the index before the stamp at the position `cut`. The writes of the previous stamp are left out as well
+    if they were made in the same second as the time, and may be later."""
+    following = marks[cut] if cut < len(marks) else None
+    is_same_second = cut > 0 and floor(marks[cut - 1].stamp.time) == floor(seconds)
+    if is_same_second and not (following and 0 < following.stamp.previous <= seconds):
+        return marks[cut - 1].entry - 1
+    return last if following is None else following.entry - 1

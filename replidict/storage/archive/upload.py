@@ -1,0 +1,563 @@
+"""Brings a cluster's part of an archive up to date, and keeps it small.
+
+Every 60 small segments are uploaded again as one, so a week has about a thousand files, which is one listing on S3.
+
+Rules:
+
+1. A listing says where to continue. Files hold only committed entries, so any member can continue, and two that upload
+   at once only write some entries twice.
+2. A cluster uploads to an archive that is empty, has a part of it, or belongs to a cluster that it was restored from.
+3. A cluster that was put back to old copies of its directories uses the same indexes again. So each name has a tag for
+   the term of the file's last entry (see `fsm.term_ids`). If the cluster's log differs there, it begins a new part.
+4. A snapshot is uploaded if the log doesn't lead to the present, or has grown long, or the last snapshot is old.
+5. Small segments are uploaded again as one file. Readers get some time before the small ones are deleted.
+6. Pruning keeps the newest snapshot that is older than `archive_retain`, and everything after it. A member's clock
+   may be wrong, so the storage's own must have seen that much time pass until the latest upload (see `retention`).
+7. A file is damaged if it no longer has the size that it was written with. A segment that another process has written
+   is read once instead, and so is the header of the newest snapshot. A damaged file counts as missing, and is deleted
+   once the latest state can be restored again.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from math import inf
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from replidict.errors import ClosedError, ReplidictError, StorageError
+from replidict.messages.peer_messages import Entry
+from replidict.options import MiB, Options
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import clock
+from replidict.storage.archive.files import (
+    Files,
+    Owner,
+    SegmentFile,
+    declared_size,
+    encode_segment,
+    is_intact,
+    listing,
+    local_time,
+    read_segment,
+    snapshot_name,
+)
+from replidict.storage.archive.parts import ID_LENGTH, Part, PartContent, parts_of
+from replidict.storage.archive.places import UNFINISHED, ArchivePlace
+from replidict.storage.archive.retention import older_than
+from replidict.storage.snapshot import Snapshot
+
+logger = Logger(__name__)
+
+SEGMENT_BYTES = 4 * MiB  # a segment ends after about this many bytes of commands
+MERGE_AFTER = 60  # how many small segments are merged
+SMALL_FILE_BYTES = 64 * 1024  # the segments of other processes are merged if their files are smaller than this
+CHECK_AT_ONCE = 16  # how many segments of other processes one `tidy` reads
+SMALLEST_PAGE = 512  # the size of every SQLite file is a multiple of this
+
+LONG_LOG_BYTES = 32 * MiB  # a log that is longer than both this and the dict is worth a snapshot
+ENTRY_BYTES = 200  # replaying an entry takes at least as long as loading this many bytes
+SNAPSHOT_EVERY = 86400.0  # in seconds, like the next three; a quarter of `archive_retain` applies if that is shorter
+SNAPSHOT_RETRY = 600.0
+TIDY_EVERY = 60.0
+READERS_GRACE = 120.0
+REST = 5  # after a snapshot could not be uploaded, the node waits this many times as long as making it took
+
+PATIENCE = 30.0  # after how many seconds a request counts as hanging, besides the time for its bytes
+SLOWEST = 256 * 1024  # in bytes per second
+
+UNKNOWN_TERM = "x"
+
+
+class NodeFacts(NamedTuple):
+    """Which cluster a node belongs to, and how far it has got."""
+
+    identity: str
+    """The cluster's random identity, or an empty string in its first moments."""
+    cluster_id: str
+    applied: int
+    revision: int
+
+
+class UploadOrigin(Protocol):
+    """The node whose data is uploaded. Methods may raise `ReplidictError` or `OSError`."""
+
+    restore_advice: str
+    """How to replace this node with one that is restored from the archive."""
+
+    def facts(self) -> NodeFacts:
+        """Return the present facts."""
+
+    def replays_from_start(self) -> bool:
+        """Whether the state follows from the log alone."""
+
+    def recovered_up_to(self) -> float:
+        """Return the last index that `recover` took over from the old cluster, or infinity if there was no recovery."""
+
+    def snapshot_bytes(self) -> int:
+        """Return roughly how large a snapshot would be."""
+
+    def term_id(self, index: int) -> str | None:
+        """Return the id of an applied entry's term, or None if it is forgotten."""
+
+    def catch_up(self) -> None:
+        """Wait until every entry that is committed by now has been applied."""
+
+    def entries_after(self, index: int) -> list[Entry] | None:
+        """Return some of the next applied entries, or None if the node no longer has them."""
+
+    def snapshot(self) -> AbstractContextManager[Snapshot]:
+        """Return a context manager that provides a backup of the present state."""
+
+
+class _RequestTime(NamedTuple):
+    """When a request to the archive began, and how long it may take."""
+
+    began: float
+    allowed_seconds: float
+
+
+class Uploader:
+    """One member's uploads. Only one thread at a time may call the methods that access the archive. They raise
+    `OSError` or `ReplidictError`, and can be repeated."""
+
+    def __init__(
+        self, archive: ArchivePlace, origin: UploadOrigin, options: Options, now: Callable[[], float] = time.time
+    ) -> None:
+        """`now` is the wall clock."""
+        self._archive = archive
+        self._origin = origin
+        self._options = options
+        self._now = now
+        self._part: ArchivePlace | None = None  # None until the archive was listed
+        self._files = Files([], [])
+        self._end = 0  # the last entry in the part
+        self._is_whole = False  # whether the state at `_end` can be restored
+        self._small: list[tuple[SegmentFile, int]] = []  # the segments to merge, with the sizes of their commands
+        self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
+        self._snapshot_not_before = -inf  # for one that is merely due
+        self._rests_until = -inf  # for any, after one was made in vain
+        self._later: list[Part] = []  # other clusters' parts that are not older than this one's
+        self._present_request: _RequestTime | None = None
+        self._is_stopped = False
+        self._sizes: dict[str, int] = {}  # of the part's files, at the last listing
+        self._intact_sizes: dict[str, int] = {}  # of the files that this uploader has written or read
+        self._written: set[str] = set()
+        self._damaged: set[str] = set()
+        self._begun: Part | None = None  # the last part that this uploader has begun
+        self.reached = 0
+        """The index up to which the archive is known to be restorable."""
+        self.doubts = 0
+        """How often the archive could not be listed, or has turned out to lack something."""
+        self.gap = 0
+        """The last entry of the latest gap in the part's log, or 0."""
+        self.needs_log_after = 0
+        """The entries after this index may still be uploaded."""
+        self.tidy_at = -inf
+        """When `tidy` should be called, by `clock`."""
+
+    def __str__(self) -> str:
+        return str(self._archive)
+
+    def is_ready(self) -> bool:
+        """Whether the cluster has its identity, after which its part is named."""
+        return bool(self._origin.facts().identity)
+
+    def forget(self) -> None:
+        """List the archive again before the next upload, because another member may have changed it."""
+        self._part = None
+
+    def stop(self) -> None:
+        """Make no further request. Any thread may call this."""
+        self._is_stopped = True
+
+    def is_overdue(self, times: int = 1) -> bool:
+        """Whether the present request has taken this many times as long as it may. Any thread may call this."""
+        request = self._present_request
+        return request is not None and clock() >= request.began + times * request.allowed_seconds
+
+    @contextmanager
+    def _request(self, size: int = 0) -> Iterator[None]:
+        if self._is_stopped:
+            raise ClosedError("this node has stopped")
+        self._present_request = _RequestTime(began=clock(), allowed_seconds=PATIENCE + size / SLOWEST)
+        try:
+            yield
+        except BaseException:
+            self.forget()
+            raise
+        finally:
+            self._present_request = None
+
+    def _every(self, seconds: float) -> float:
+        return min(seconds, self._options.archive_retain / 4)
+
+    # -- finding the part ---------------------------------------------------------------------------------------------
+
+    def _survey(self) -> None:
+        """Find out what this cluster's part has, and withdraw `reached` unless that confirms it."""
+        self.forget()
+        before = self._end
+        is_confirmed = False
+        try:
+            part, self._sizes, is_first = self._find_part()
+            self._find_damage(part)
+            self._files = listing(self._sizes.keys() - self._damaged)
+            self._end = self._files.end
+            base = self._files.snapshots[-1].index if self._files.snapshots else 0
+            self._is_whole = (
+                all(last <= base for _, last in _gaps(self._files))
+                and listing(self._damaged).end <= base
+                and (bool(self._end) or (is_first and self._origin.replays_from_start()))
+            )
+            self._small = [each for each in self._small if each[0].last <= self._end]
+            logged = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
+            self._log_bytes = max(self._log_bytes, logged)
+            self._part = part
+            is_confirmed = self._is_whole and self._end >= max(before, 1)
+        finally:
+            if not is_confirmed:
+                self.reached = 0
+                self.doubts += 1
+        if before and not is_confirmed:
+            logger.warning("%s has lost files, and can't be restored in full until they are uploaded again", self)
+
+    def _find_part(self) -> tuple[ArchivePlace, dict[str, int], bool]:
+        """Return this cluster's part, the sizes of its files, and whether the archive is empty (rules 1 to 3)."""
+        with self._request():
+            parts = parts_of(self._archive)
+        facts = self._origin.facts()
+        identity = facts.identity[:ID_LENGTH]
+        cluster_id = facts.cluster_id[:ID_LENGTH]
+        own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
+        if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
+            raise StorageError(
+                f"it has the data of another cluster, and is left as it is. {self._origin.restore_advice}"
+            )
+        if own is None or not self._continues(parts[own].files):
+            own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
+            if parts and own != self._begun:
+                self._warn_of_hidden_writes(*max(parts.items()))
+            self._begun = own
+        later = [part for part in parts if part != own and part.number >= own.number]
+        if later and later != self._later:
+            logger.error(
+                "%s: another cluster has begun the part %s, so readers no longer get this cluster's part %s. If that "
+                "is only a trial copy, stop it and delete its part", self, later[-1].name, own.name,
+            )  # fmt: skip
+        self._later = later
+        return self._archive.sub(own.name), parts[own].sizes if own in parts else {}, not parts
+
+    def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:
+        """Log if the part that readers have got so far has writes that this cluster lacks."""
+        if content.files.end > self._origin.recovered_up_to() or not self._continues(content.files):
+            logger.warning(
+                "the archive %s has writes up to %s that this cluster lacks, because it was restored, recovered or put "
+                "back from an older state. The cluster begins a new part. To get those writes back, revert or restore "
+                "from %s", self, local_time(content.files.written), self._archive.sub(part.name),
+            )  # fmt: skip
+
+    def _find_damage(self, part: ArchivePlace) -> None:
+        """Add the files with a wrong size to `_damaged` (rule 7), and forget those that are gone."""
+        self._intact_sizes = {name: size for name, size in self._intact_sizes.items() if name in self._sizes}
+        self._written &= self._sizes.keys()
+        # Another member may have replaced a damaged file, so each one is looked at again.
+        suspects = self._damaged
+        self._damaged = set()
+        snapshots, segments = listing(self._sizes)
+        for segment in segments:
+            if segment.name in suspects or self._has_wrong_size(segment.name, self._sizes[segment.name]):
+                self._check_segment(part, segment)
+        for name in (file.name for file in snapshots):
+            if self._has_wrong_size(name, self._sizes[name], SMALLEST_PAGE):
+                with self._request(self._sizes[name]), part.local(name) as path:  # a listing can be wrong
+                    if self._has_wrong_size(name, path.stat().st_size, SMALLEST_PAGE):
+                        self._damaged.add(name)
+
+    def _has_wrong_size(self, name: str, size: int, unit: int = 1) -> bool:
+        return not size or size != self._intact_sizes.get(name, size - size % unit)
+
+    def _check_segment(self, part: ArchivePlace, file: SegmentFile) -> None:
+        with self._request(self._sizes[file.name]):
+            content = part.read(file.name)
+        if is_intact(content):
+            self._intact_sizes[file.name] = self._sizes[file.name]
+        else:
+            self._damaged.add(file.name)
+
+    def _check_inherited_files(self, part: ArchivePlace) -> bool:
+        """Read some of the files that other processes have written, and return whether those look intact (rule 7)."""
+        unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
+        if len(unread) > CHECK_AT_ONCE:
+            half = CHECK_AT_ONCE // 2  # a program that only runs briefly must not pick the same ones every time
+            unread = unread[-half:] + random.SystemRandom().sample(unread[:-half], half)
+        for file in unread:
+            self._check_segment(part, file)
+        if self._files.snapshots and (newest := self._files.snapshots[-1]).name not in self._intact_sizes:
+            with self._request():
+                size = declared_size(part, newest)
+            if not 0 < size <= self._sizes[newest.name]:
+                self._intact_sizes[newest.name] = size
+                return False
+            self._intact_sizes[newest.name] = self._sizes[newest.name]
+        return not any(file.name in self._damaged for file in unread)
+
+    def _descends_from(self, part: Part, content: PartContent) -> bool:
+        """Whether this cluster was restored from the one of that part. Each restore raises the revision above those of
+        all earlier clusters."""
+        first_revision = min((file.revision for file in content.files.snapshots), default=0)
+        facts = self._origin.facts()
+        return facts.identity.startswith(part.identity) and facts.revision >= first_revision
+
+    def _continues(self, files: Files) -> bool:
+        """Whether this node's log leads to the end of these files (rule 3)."""
+        end = files.end
+        if end > self._origin.facts().applied:
+            self._origin.catch_up()
+        tags = {self._tag(end), *map(_tag_of, _names_at(files, end))} - {UNKNOWN_TERM}
+        return end <= self._origin.facts().applied and len(tags) <= 1
+
+    def _tag(self, index: int) -> str:
+        term_id = self._origin.term_id(index)
+        return UNKNOWN_TERM if term_id is None else f"{zlib.crc32(term_id.encode()):08x}"
+
+    # -- uploading ----------------------------------------------------------------------------------------------------
+
+    def upload(self, until: int) -> None:
+        """See to it that the archive has the state at this index, or a later one."""
+        if self._part is None:
+            self._survey()
+        before = self._end
+        if not (self._is_whole and self._append(until)):
+            self._upload_snapshot()
+        self.reached = max(self.reached, until)
+        if self._end > before:
+            self._merge_small_segments()
+            self._renew_snapshot()
+        self.needs_log_after = self._small[0][0].first - 1 if self._small else self._end
+
+    def fill(self) -> None:
+        """Upload the entries that the part lacks before its end, as far as this node has them."""
+        self._survey()
+        self._fill_gaps()
+
+    def _fill_gaps(self) -> None:
+        for after, last in _gaps(self._files):
+            while after < last and (entries := self._read(after, last, SEGMENT_BYTES)):
+                after = self._write_segment(entries).last
+        self._note_gap()
+
+    def _note_gap(self) -> None:
+        self.gap = max((last for _, last in _gaps(self._files)), default=0)
+
+    def _append(self, until: int) -> bool:
+        """Upload the log up to this index. Returns False if this node no longer has it."""
+        while self._end < until:
+            if not (entries := self._read(self._end, until, SEGMENT_BYTES)):
+                return False
+            file = self._write_segment(entries)
+            size = sum(len(entry.command) for entry in entries)
+            is_next = bool(self._small) and self._small[-1][0].last == self._end
+            self._small = [*(self._small if is_next else ()), (file, size)] if size < SEGMENT_BYTES / 2 else []
+            self._end = file.last
+            self._log_bytes = self._log_bytes + size
+        return True
+
+    def _read(self, after: int, last: int, limit: float) -> list[Entry]:
+        """Return the entries in this range that the node has, or their first `limit` bytes or so."""
+        entries: list[Entry] = []
+        while after < last and limit > 0 and (more := self._origin.entries_after(after)):
+            entries += (more := more[: last - after])
+            after = more[-1].index
+            limit = limit - sum(len(entry.command) for entry in more)
+        return entries
+
+    def _write_segment(self, entries: list[Entry]) -> SegmentFile:
+        facts = self._origin.facts()
+        name, content = encode_segment(entries, Owner(facts.identity, facts.cluster_id))
+        [file] = self._write(name, entries[-1].index, content, len(content)).segments
+        return file
+
+    def _write(self, name: str, index: int, content: bytes | Path, size: int) -> Files:
+        assert self._part is not None
+        name = name.replace(".", f"-{self._tag(index)}.")
+        with self._request(size):
+            self._part.write(name, content)
+        self._sizes[name] = size
+        self._intact_sizes[name] = size
+        self._written.add(name)
+        self._damaged.discard(name)
+        added = listing([name])
+        self._files.snapshots.extend(added.snapshots)
+        self._files.segments.extend(added.segments)
+        return added
+
+    def _merge_small_segments(self) -> None:
+        """Upload this uploader's small segments again as one file, once there are enough (rule 5)."""
+        if len(self._small) >= MERGE_AFTER or sum(size for _, size in self._small) >= SEGMENT_BYTES:
+            if entries := self._read(self._small[0][0].first - 1, self._small[-1][0].last, inf):
+                self._write_segment(entries)
+            self._small = []
+
+    def _merge_inherited_segments(self, part: ArchivePlace) -> None:
+        """Merge the small segments that earlier processes have left, because each ran only briefly (rule 5)."""
+        run: list[SegmentFile] = []  # consecutive ones, newest first
+        for file in reversed(_since_snapshot(self._files)):
+            is_small = file.name not in self._written and self._sizes[file.name] < SMALL_FILE_BYTES
+            run = [*run, file] if is_small else []
+            if len(run) == MERGE_AFTER:
+                break
+        else:
+            return
+        entries: list[Entry] = []
+        for file in run:
+            found = self._read(file.first - 1, file.last, inf)
+            if len(found) <= file.last - file.first:
+                with self._request(SMALL_FILE_BYTES):
+                    found = read_segment(part, file)
+            entries[:0] = found[: entries[0].index - file.first] if entries else found
+            if sum(len(entry.command) for entry in entries) >= SEGMENT_BYTES:
+                break
+        self._write_segment(entries)
+
+    def _upload_snapshot(self) -> None:
+        if (began := clock()) < self._rests_until:
+            raise ReplidictError("the last snapshot could not be uploaded, and another one will be made soon")
+        with self._origin.snapshot() as made:
+            self._rests_until = clock() + REST * (clock() - began)
+            name = snapshot_name(made.index, made.revision, self._now())
+            if self._is_whole:
+                self._append(made.index)
+            self._write(name, made.index, made.path, made.size)
+        self._end = made.index
+        self._is_whole = True
+        self._log_bytes = 0
+        self._rests_until = -inf
+        self._note_gap()
+
+    def _renew_snapshot(self) -> None:
+        """Upload a snapshot if the log is long or old (rule 4). The log is enough to restore from, so a node that can't
+        make one goes on."""
+        snapshots, segments = self._files
+        index = snapshots[-1].index if snapshots else 0
+        since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
+        length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
+        # Names have whole seconds, and one may be from a clock that was ahead.
+        is_due = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
+        is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
+        if is_due and index < self._end and clock() >= self._snapshot_not_before:
+            self._snapshot_not_before = clock() + self._every(SNAPSHOT_RETRY)
+            try:
+                self._upload_snapshot()
+                self._snapshot_not_before = -inf
+            except ReplidictError as error:
+                if not self._is_stopped:
+                    logger.warning("%s gets no new snapshot for now, so it can't be pruned: %s", self, error)
+
+    # -- pruning ------------------------------------------------------------------------------------------------------
+
+    def tidy(self) -> None:
+        """Replace what the part has lost, and delete what it no longer needs. After half an
+        `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
+        self.tidy_at = clock() + max(self._every(TIDY_EVERY), 1.0)
+        doubts = self.doubts
+        self._survey()
+        part = self._part
+        assert part is not None
+        try:
+            if not self._check_inherited_files(part):
+                self._survey()
+            if self.doubts != doubts:
+                self.upload(self._origin.facts().applied)
+            self._fill_gaps()
+            for name in sorted(self._damaged):
+                logger.warning("%s/%s is damaged, and is deleted. The latest state no longer needs it", part, name)
+                with self._request():
+                    part.remove(name)
+            self._merge_inherited_segments(part)
+        finally:
+            self._prune(part)  # the archive may have failed because it is full
+
+    def _prune(self, part: ArchivePlace) -> None:
+        base = self._oldest_needed(part)
+        self._small = [each for each in self._small if each[0].last > base]  # or merging would bring them back
+        needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
+        needless += _expired(self._files, base)
+        needless += _merged(self._files, self._now() - self._every(READERS_GRACE))
+        deadline = clock() + max(self._options.archive_interval / 2, 1.0)
+        for name in dict.fromkeys(needless):
+            with self._request():
+                part.remove(name)
+            if clock() >= deadline:
+                self.tidy_at = clock()
+                break
+
+    def _oldest_needed(self, part: ArchivePlace) -> int:
+        """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
+        retain = self._options.archive_retain
+        old = [file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)]
+        if not old:
+            return 0
+        with self._request():
+            latest = part.written_at(_names_at(self._files, self._files.end)[-1])
+        for file in reversed(old):
+            with self._request():
+                written = part.written_at(file.name)
+            if latest is None or written is None or written <= latest - retain:
+                return file.index
+        return 0
+
+
+def _tag_of(name: str) -> str:
+    return name.rpartition("-")[2].partition(".")[0]
+
+
+def _since_snapshot(files: Files) -> list[SegmentFile]:
+    """Return the segments that a restore of the latest state reads, in order."""
+    base = files.snapshots[-1].index if files.snapshots else 0
+    merged = set(_merged(files, inf))
+    return sorted(file for file in files.segments if file.last > base and file.name not in merged)
+
+
+def _names_at(files: Files, index: int) -> list[str]:
+    """Return the files that end at this index."""
+    names = [file.name for file in files.segments if file.last == index]
+    return names + [file.name for file in files.snapshots if file.index == index]
+
+
+def _gaps(files: Files) -> list[tuple[int, int]]:
+    """Return the ranges that the log lacks after the oldest snapshot, each as the index before it and its last."""
+    gaps = []
+    reached = files.snapshots[0].index if files.snapshots else 0
+    if any(file.first == 1 for file in files.segments):
+        reached = 0
+    end = files.end
+    for first, last in [*sorted((file.first, file.last) for file in files.segments), (end + 1, end)]:
+        if first > reached + 1:
+            gaps.append((reached, first - 1))
+        reached = max(reached, last)
+    return gaps
+
+
+def _expired(files: Files, base: int) -> list[str]:
+    """Return the files that no state from the snapshot with the index `base` on needs, oldest first."""
+    found = [(file.index + 0.5, file.name) for file in files.snapshots if file.index < base]
+    return [
+        name for _, name in sorted(found + [(file.last, file.name) for file in files.segments if file.last <= base])
+    ]
+
+
+def _merged(files: Files, before: float) -> list[str]:
+    """Return the segments whose entries are all in another one, which ends before the time `before` (rule 5)."""
+    found = []
+    reached = 0
+    for file in sorted(files.segments, key=lambda file: (file.first, -file.last, file.name)):
+        if file.last <= reached:
+            found.append(file.name)
+        elif file.time <= before:
+            reached = file.last
+    return found

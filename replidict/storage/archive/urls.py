@@ -1,0 +1,382 @@
+"""Where an archive is: a folder, or a URL that fsspec opens.
+
+Rules:
+
+1. fsspec is imported only when a URL is used.
+2. A URL may contain credentials, before the host or in its query. Messages show neither, also if a driver quotes them.
+3. Nothing is cached, because other processes change the archive.
+4. An object store shows a file only once it is complete. Elsewhere, a file is written under another name, and renamed.
+5. After an error, the driver is replaced. The new one connects again, and reads its credentials again. The driver
+   of an object store reconnects by itself and takes over 10 MiB, so it is replaced only now and then, or once the
+   credentials for S3 have changed.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import re
+import secrets
+import shlex
+import tempfile
+import threading
+import warnings
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from difflib import get_close_matches
+from inspect import signature
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from typing_extensions import override
+
+from replidict.errors import StorageError
+from replidict.runtime.operating_system import path_in_url
+from replidict.runtime.paths import expand_home, warn_if_remote
+from replidict.runtime.threads import clock
+from replidict.storage.archive.places import UNFINISHED, ArchivePlace, Folder
+from replidict.storage.damage import describe_error
+from replidict.storage.directory import absolute
+
+S3 = ("s3", "s3a")
+"""The protocols that stand for S3."""
+
+OBJECT_STORES = {
+    **dict.fromkeys(S3, "s3fs"),
+    **dict.fromkeys(("gs", "gcs"), "gcsfs"),
+    **dict.fromkeys(("az", "abfs"), "adlfs"),
+}
+"""The protocols of rule 4, and the packages with their drivers."""
+
+SFTP = ("sftp", "ssh")
+_PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko")
+
+CHUNK_BYTES = 8 * 1024 * 1024
+"""How much of a file is sent to an object store at a time. By default, s3fs holds ten chunks of 50 MiB in memory."""
+
+REPLACE_AFTER = 300.0
+"""For how many seconds the driver of an object store is kept in spite of errors."""
+
+_PUBLIC_OPTIONS = ("endpoint_url", "profile", "key_filename", "host_key_policy", "username", "account_name", "project")
+# These options are strings even if they consist of digits.
+_TEXT_OPTION = re.compile(r"key|secret|pass|token|credential|sig|user|name|acc(oun)?t|profile|project|host|path|id$")
+
+_EXAMPLES = "'s3://bucket/dict' or 'sftp://user@host/dict'"
+
+_LIKE_URL = re.compile(r"[A-Za-z][\w+.-]+:/|.*://", re.DOTALL)
+# A password may contain any character, but an "@" in a path is not the end of one.
+_URL = re.compile(r"([A-Za-z][\w+.-]+)://(?:((?=[^/?]*[:@]).*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
+
+
+def is_url(location: object) -> bool:
+    """Whether this is meant as a URL, though it may be invalid."""
+    return isinstance(location, str | os.PathLike) and _LIKE_URL.match(os.fsdecode(location)) is not None
+
+
+def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
+    """Return the place that a folder or URL stands for, without accessing it.
+
+    Raises `ValueError` if `location` is invalid, or `StorageError` if a package is missing.
+    """
+    if not isinstance(location, str | os.PathLike) or not os.fspath(location):
+        raise ValueError(f"an archive must be given as the path of a folder, or as a URL such as {_EXAMPLES}")
+    if not is_url(location):
+        warn_if_remote(location, "the archive", f"give a URL such as {_EXAMPLES}")
+        return Folder(expand_home(location).absolute())
+    url = os.fsdecode(location)
+    if url.startswith("file://"):
+        return _folder_in_url(url.removeprefix("file://"))
+    return RemoteFolder(_FileSystem(url))
+
+
+def _folder_in_url(quoted: str) -> Folder:
+    """Return the folder for what follows `file://`. As in fsspec, all of that is the path."""
+    if not re.match(r"[/\\]|\.\.?[/\\]|[A-Za-z]:", quoted):
+        _warn("the archive at file://NAME is a folder in the working directory, not on a host: write file:///FOLDER")
+    if re.search(r"\?\w+=", quoted):
+        _warn("an archive at file:// takes no options, so what follows ? is read as a part of its path: remove that")
+    return Folder(Path(path_in_url(quoted)).absolute())
+
+
+def _warn(text: str) -> None:
+    # Python prints the line that a warning points at, and the caller's line may have the credentials.
+    warnings.warn(text, UserWarning, stacklevel=1)
+
+
+def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str]) -> str:
+    """Check `archive=` for the node in the directory `path`. Returns it in a form that any process can open. Raises the
+    same errors as `place_at`."""
+    place = place_at(archive)
+    if not isinstance(place, Folder):
+        return os.fsdecode(archive)
+    if Path(os.path.abspath(place.path)).is_relative_to(os.path.abspath(absolute(path))):
+        raise ValueError(f"archive={str(place)!r} would be lost with the node's directory: give a folder elsewhere")
+    return str(place)
+
+
+def shown(location: str) -> str:
+    """Return a folder or a valid URL without its credentials."""
+    match = _URL.fullmatch(location)
+    return location if match is None else f"{match[1]}://{re.split('[&#]', match[3])[0].rstrip('/')}"
+
+
+def without_credentials(location: str) -> str:
+    """Like `shown`, but keep what is needed to reach the archive and is not secret, such as `endpoint_url`."""
+    if (match := _URL.fullmatch(location)) is None:
+        return location
+    user = f"{match[2].partition(':')[0]}@" if match[2] and match[1] in SFTP else ""
+    query = "&".join(f"{name}={text}" for name, text in _query(match[4]).items() if not _is_secret(name, text))
+    return f"{match[1]}://{user}{re.split('[&#]', match[3])[0]}?{query}".removesuffix("?")
+
+
+def for_shell(location: str) -> str:
+    """Return an archive as an argument for an advised command. A variable stands in for a URL with credentials."""
+    if without_credentials(location) == location:
+        return shlex.quote(location)
+    return '"${REPLIDICT_ARCHIVE:?set it to the URL of the archive, with its credentials}"'
+
+
+def _query(text: str | None) -> dict[str, str]:
+    return dict(pair.partition("=")[::2] for pair in (text or "").split("&") if pair)
+
+
+def _parse_option(name: str, text: str) -> str | float:
+    if text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    if re.fullmatch(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?", text) and not _TEXT_OPTION.search(name.lower()):
+        return float(text) if "." in text else int(text)
+    return unquote(text)
+
+
+def _is_secret(name: str, text: str) -> bool:
+    value = _parse_option(name, text)
+    return isinstance(value, str) and (name not in _PUBLIC_OPTIONS or "@" in value)
+
+
+class _FileSystem:
+    """The file system of a URL. It connects when it is first used."""
+
+    def __init__(self, url: str) -> None:
+        if (match := _URL.fullmatch(url)) is None or not match[3].strip("/"):
+            raise ValueError(f"the URL of an archive must be a str like {_EXAMPLES}, with one protocol and a path")
+        self.protocol = match[1]
+        self.shown = shown(url)
+        _import_driver(self.protocol, self.shown)
+        given = _query(match[4])
+        self._options = {name: _parse_option(name, text) for name, text in given.items()}
+        user, _, password = (match[2] or "").partition(":")
+        hidden = [text for name, text in given.items() if _is_secret(name, text)]
+        hidden.append(password if self.protocol in SFTP else password or user)
+        self._hidden = sorted({form for text in hidden if len(text) > 3 for form in (text, unquote(text))}, key=len)
+        self._url = url[: match.end(3)]
+        if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
+            self._url = self.shown
+            self._options = self._options | {"key": unquote(user), "secret": unquote(password)}
+        elif user and self.protocol in SFTP:  # fsspec would not decode them
+            self._url = self.shown
+            self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
+        for text in self._slips(match):
+            _warn(f"{self.shown}: {text}")
+        self._opened: tuple[Any, str] | None = None
+        self._opened_at: float | None = None
+        self._credentials: object = None  # `_aws_settings` at that time
+
+    def _slips(self, match: re.Match[str]) -> Iterator[str]:
+        """Describe what the URL doesn't say as it seems to be meant. Its reading must stay, or a released program would
+        lose its archive."""
+        if re.search("[&#]", match[3]):
+            if self._url == self.shown or (self.protocol in SFTP and "#" in match[3]):
+                yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
+            elif re.search(r"&\w+=", match[3]):
+                yield "what follows & is read as a part of the path: put ? before the first option"
+        names = [pair.partition("=")[0] for pair in (match[4] or "").split("&") if pair]
+        known = _options_of(self.protocol)
+        for name, count in Counter(names).items():
+            if count > 1:
+                yield f"{name}= is repeated, and only the last one counts: remove the others"
+            elif self._options[name] != _parse_option(name, _query(match[4])[name]):
+                yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
+            elif name not in known and (similar := get_close_matches(name.lower(), known, 1, cutoff=0.8)):
+                yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
+
+    def _connect(self) -> tuple[Any, str]:
+        import fsspec
+
+        from replidict.storage.archive.driver_loop import driver_loop
+
+        options: dict[str, Any] = self._options | {"skip_instance_cache": True, "use_listings_cache": False}
+        if self.protocol in SFTP:
+            from replidict.storage.archive.sftp import SftpDriver
+
+            server = fsspec.utils.infer_storage_options(self._url)
+            is_ipv6 = server["host"].startswith("[")  # fsspec keeps the bracket, and may take a part for the port
+            host = urlsplit(self._url).hostname if is_ipv6 else server["host"]
+            return SftpDriver(host, **{"port": server.get("port", 22)} | options), server["path"]
+        if fsspec.get_filesystem_class(self.protocol).async_impl:
+            options["loop"] = driver_loop()
+        if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):
+            options.setdefault("max_concurrency", 1)  # each concurrent request has a buffer
+        if self.protocol in OBJECT_STORES:
+            if self._opened_at is not None:
+                gc.collect()  # the last driver has reference cycles, and a large process rarely collects those
+            self._opened_at = clock()
+            self._credentials = _aws_settings()
+        files, root = fsspec.url_to_fs(self._url, **options)
+        return files, root.rstrip("/")
+
+    def _is_worth_replacing(self) -> bool:
+        """Whether a driver that has failed should be replaced (rule 5)."""
+        if self._opened_at is None or clock() >= self._opened_at + REPLACE_AFTER:
+            return True
+        return self._credentials != _aws_settings()
+
+    def _disconnect(self) -> None:
+        opened = self._opened
+        self._opened = None
+        if opened is not None and self.protocol in SFTP:
+            opened[0].close()
+
+    @contextmanager
+    def opened(self) -> Iterator[tuple[Any, str]]:
+        """Yield fsspec's file system, and the archive's path in it. Any error of the driver becomes an `OSError`."""
+        try:
+            if self._opened is not None and self.protocol in SFTP and not self._opened[0].is_connected():
+                self._disconnect()
+            self._opened = self._opened or self._connect()
+            files, root = self._opened
+            yield files, root
+            if self.protocol in S3 and not threading.main_thread().is_alive():
+                import asyncio
+
+                # s3fs closes its connections at exit, but before the last upload, which opens them again.
+                # Its `close_session` waits for only 0.1 s, so the next request could get a half-closed session.
+                asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
+            return
+        except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
+            kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+            text = describe_error(error)
+        if kind is OSError and self._is_worth_replacing():
+            self._disconnect()
+        for hidden in reversed(self._hidden):
+            text = text.replace(hidden, "***")
+        raise kind(text) from None
+
+
+def _aws_settings() -> object:
+    """Return a value that changes with the variables and files from which s3fs reads fixed credentials."""
+    found: list[object] = [hash(pair) for pair in os.environ.items() if pair[0].startswith("AWS_")]
+    for variable, default in (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")):
+        with suppress(OSError):
+            status = os.stat(os.path.expanduser(os.environ.get(variable, f"~/.aws/{default}")))
+            found.append((status.st_ino, status.st_size, status.st_ctime_ns))
+    return found
+
+
+def _options_of(protocol: str) -> set[str]:
+    """Return the options that a driver is known to take. It may pass others on to the library that it uses."""
+    import fsspec
+
+    drivers = fsspec.get_filesystem_class(protocol).__mro__
+    return {name for driver in drivers for name in signature(driver.__init__).parameters} | {*_PUBLIC_OPTIONS}
+
+
+def _import_driver(protocol: str, name: str) -> None:
+    packages = " ".join(["fsspec", *([_PACKAGES[protocol]] if protocol in _PACKAGES else [])])
+    try:
+        import fsspec
+
+        fsspec.get_filesystem_class(protocol)
+    except ImportError as error:
+        raise StorageError(f"{name} needs fsspec and its driver ({error}): pip install {packages}") from None
+    except ValueError:
+        raise ValueError(f"{name}: fsspec doesn't know the protocol {protocol!r}") from None
+
+
+class RemoteFolder(ArchivePlace):
+    """A folder of one of fsspec's file systems."""
+
+    def __init__(self, system: _FileSystem, folder: str = "") -> None:
+        """`folder` is empty for the URL itself, and otherwise begins with a slash."""
+        self._system = system
+        self._folder = folder
+
+    @override
+    def __str__(self) -> str:
+        return self._system.shown + self._folder
+
+    def _list(self) -> list[tuple[str, int | None]]:
+        """Return the names in this folder, with sizes, or None for folders. fsspec's `find` would ignore errors."""
+        with self._system.opened() as (files, root):
+            try:
+                found = files.ls(root + self._folder, detail=True)
+            except FileNotFoundError:
+                if not self._folder and self._system.protocol in OBJECT_STORES:
+                    with suppress(PermissionError):  # the credentials may be limited to the archive
+                        files.ls(root.partition("/")[0])  # a bucket that is missing is not an empty archive
+                return []
+        paths = {each["name"].rstrip("/"): None if each["type"] == "directory" else each["size"] for each in found}
+        paths.pop(root + self._folder, None)  # some tools store an object for each folder
+        return [(path.rpartition("/")[2], size) for path, size in paths.items()]
+
+    @override
+    def folders(self) -> list[str]:
+        return [name for name, size in self._list() if size is None]
+
+    @override
+    def sizes(self) -> dict[str, int]:
+        found: dict[str, int] = {}
+        for name, size in self._list():
+            if size is None:
+                found |= {f"{name}/{inner}": each for inner, each in self.sub(name).sizes().items()}
+            else:
+                found[name] = size
+        return found
+
+    @override
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        span = {} if limit is None else {"start": 0, "end": limit}
+        with self._system.opened() as (files, root):
+            return bytes(files.cat_file(f"{root}{self._folder}/{name}", **span))
+
+    @override
+    @contextmanager
+    def local(self, name: str) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(prefix="replidict-") as folder:
+            copy = Path(folder, name.rpartition("/")[2])
+            with self._system.opened() as (files, root):
+                files.get_file(f"{root}{self._folder}/{name}", str(copy))
+            yield copy
+
+    @override
+    def written_at(self, name: str) -> float | None:
+        with self._system.opened() as (files, root), suppress(NotImplementedError):  # some drivers have no file times
+            return float(files.modified(f"{root}{self._folder}/{name}").timestamp())
+        return None
+
+    @override
+    def write(self, name: str, content: bytes | Path) -> None:
+        with self._system.opened() as (files, root):
+            first = f"{root}{self._folder}/{name}"
+            target = first
+            if self._system.protocol not in OBJECT_STORES:
+                files.makedirs(target.rpartition("/")[0], exist_ok=True)
+                first = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
+            if isinstance(content, bytes):
+                files.pipe_file(first, content)
+            elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
+                files.put_file(str(content), first, chunksize=CHUNK_BYTES)
+            else:
+                files.put_file(str(content), first)
+            if first != target:
+                files.mv(first, target)
+
+    @override
+    def remove(self, name: str) -> None:
+        with self._system.opened() as (files, root), suppress(FileNotFoundError):
+            files.rm_file(f"{root}{self._folder}/{name}")
+
+    @override
+    def sub(self, name: str) -> RemoteFolder:
+        return RemoteFolder(self._system, f"{self._folder}/{name}")

@@ -1,0 +1,322 @@
+"""Wrong arguments are rejected immediately, with an error that names them, and change nothing."""
+
+from __future__ import annotations
+
+import errno
+import math
+import socket
+import tracemalloc
+from dataclasses import Field, FrozenInstanceError, fields
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replidict import TLS, EncodingError, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict.client.rpc import Client
+from replidict.messages.client_messages import GetStatusRequest
+from replidict.options import MAY_BE_ZERO
+from replidict.security import security_for
+from replidict.storage.directory import Directory, founded_by
+from replidict.transport import sockets
+from tests.support.clusters import cluster, free_addresses
+
+FILE = "replidict.db"
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    """The non-empty files of the directory with their bytes, except SQLite's `-shm` file."""
+    found = {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
+    return {name: data for name, data in found.items() if data and not name.endswith("-shm")}
+
+
+@pytest.fixture
+def used(tmp_path: Path) -> Path:
+    path = tmp_path / "used"
+    with ReplicatedDict[str, int](path) as d:
+        d["a"] = 1
+    return path
+
+
+# -- arguments that make no sense -----------------------------------------------------------------------------------
+
+_HERE = "127.0.0.1:7101"
+_NO_PEERS = "leave peers= out, or give []"
+
+
+@pytest.mark.parametrize(
+    ("named", "arguments"),
+    [
+        pytest.param("peers=", {"peers": ["127.0.0.1:7102"]}, id="peers without address"),
+        pytest.param(_NO_PEERS, {"address": _HERE, "peers": "127.0.0.1:7102"}, id="str as peers"),
+        pytest.param(_NO_PEERS, {"address": _HERE, "peers": b"127.0.0.1:7102"}, id="bytes as peers"),
+        pytest.param(_NO_PEERS, {"address": _HERE, "peers": None}, id="None as peers"),
+        pytest.param(_NO_PEERS, {"address": _HERE, "peers": 5}, id="a number as peers"),
+        pytest.param("peers", {"address": _HERE, "peers": [7102]}, id="a number as peer"),
+        pytest.param(_HERE, {"address": _HERE, "peers": [_HERE] * 2}, id="itself as peer, twice"),
+        pytest.param("localhost:7101", {"address": _HERE, "peers": ["localhost:7101"]}, id="itself by another name"),
+        pytest.param("listen=", {"listen": _HERE}, id="listen without address"),
+        pytest.param("listen: ", {"address": _HERE, "listen": ":7101"}, id="listen without host"),
+        pytest.param("listen: ", {"address": _HERE, "listen": 7101}, id="a number as listen"),
+        pytest.param("secret=", {"address": _HERE, "listen": "0.0.0.0:7101"}, id="open to everyone"),
+        pytest.param("127.0.0.1:7102", {"address": _HERE, "peers": ["127.0.0.1:7102"] * 2}, id="peer twice"),
+        pytest.param("B:1", {"address": _HERE, "peers": ["b:1", "B:1"]}, id="peer twice, in capitals"),
+        pytest.param("address", {"address": 7101}, id="a number as address"),
+        pytest.param("127.0.0.1", {"address": "127.0.0.1"}, id="no port"),
+        pytest.param("a b:1", {"address": _HERE, "peers": ["a b:1"]}, id="bad peer"),
+        pytest.param("timeout=", {"timeout": None}, id="timeout None"),
+        pytest.param("timeout=<an int of 16,610 bits>", {"timeout": 10**5000}, id="more digits than Python prints"),
+        pytest.param("insecure='false'", {"address": _HERE, "insecure": "false"}, id="a text as insecure"),
+        pytest.param("options=", {"options": None}, id="options None"),
+        pytest.param("options=", {"options": {"heartbeat": 1}}, id="options dict"),
+        pytest.param("codec=", {"codec": None}, id="codec None"),
+        pytest.param("codec=", {"codec": object()}, id="codec without methods"),
+        pytest.param("secret=", {"secret": "a long secret"}, id="secret without address"),
+        pytest.param("tls=", {"tls": TLS(cert="c", key="k", ca="a")}, id="tls without address"),
+        pytest.param("tls=", {"address": _HERE, "tls": "cert.pem"}, id="tls str"),
+    ],
+)  # fmt: skip
+def test_wrong_arguments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, arguments: dict[str, Any]
+) -> None:
+    """A wrong argument raises a `ValueError` or `ReplidictError` that names it, before a socket or file is opened."""
+    monkeypatch.setattr(socket, "socket", Mock(side_effect=AssertionError("a socket was opened")))
+    with pytest.raises((ValueError, ReplidictError)) as raised:
+        ReplicatedDict[Any, Any](tmp_path / "d", **arguments)
+    assert named in str(raised.value)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("path", [None, 5, "", b"", object()])
+def test_wrong_path(path: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A `path` that is empty or of a wrong type raises a `ValueError` that names it, and nothing is created."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match="path="):
+        ReplicatedDict[Any, Any](path)
+    assert list(tmp_path.iterdir()) == []
+
+
+_WRONG: dict[str, list[Any]] = {
+    "heartbeat": [0.2],
+    "election_timeout": [0.2],
+    "durability": ["FSYNC", "none", True],
+    "lease_reads": [1, 0],
+    "max_key_bytes": [2**21],
+    "max_value_bytes": [2**30],
+}
+
+
+@pytest.mark.parametrize("field", fields(Options), ids=lambda field: field.name)
+def test_wrong_options(field: Field[Any]) -> None:
+    """A wrong value raises a `ValueError` that names the option, as soon as the `Options` are created. If the option
+    may be 0, the message says so."""
+    kind = str(field.type).removesuffix(" | None")
+    wrong: list[Any] = ["x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
+    wrong += [None] if kind == field.type else []
+    wrong += [-1, True] if kind in ("int", "float") else []
+    wrong += [10**5000] if kind == "int" else []
+    wrong += [0] if kind in ("int", "float") and field.name not in MAY_BE_ZERO else []
+    wrong += [1.5] if kind != "float" else []
+    for value in wrong:
+        with pytest.raises(ValueError, match=rf"{field.name}="):
+            Options(**{field.name: value})
+    if field.name in MAY_BE_ZERO:
+        with pytest.raises(ValueError, match=rf"{field.name}=-1.*must be 0 or a positive number below 2\*\*40"):
+            Options(**dict[str, Any]({field.name: -1}))
+        assert getattr(Options(**dict[str, Any]({field.name: 0})), field.name) == 0
+
+
+def test_options_are_frozen_and_named() -> None:
+    """`Options` are immutable, and take keyword arguments only, so that values can't be mixed up."""
+    options = Options()
+    with pytest.raises(FrozenInstanceError):
+        options.heartbeat = 1  # type: ignore[misc]
+    with pytest.raises(TypeError):
+        Options(0.1)  # type: ignore[call-arg]
+    assert Options(heartbeat=1, election_timeout=3).heartbeat == 1
+
+
+# -- the directory --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("below", ["", "below", "below/further"])
+def test_path_is_a_file(tmp_path: Path, below: str) -> None:
+    """If the path is a file or lies below one, opening raises `StorageError`, and the file is unchanged."""
+    file = tmp_path / "file"
+    file.write_bytes(b"precious")
+    with pytest.raises(StorageError, match="file"):
+        ReplicatedDict[Any, Any](file / below)
+    assert contents(tmp_path) == {"file": b"precious"}
+
+
+def test_in_use_by_this_process(used: Path) -> None:
+    """Opening a directory a second time, under any name, raises `StorageError`. The first dict keeps working."""
+    link = used.parent / "link"
+    link.symlink_to(used)
+    with ReplicatedDict[str, int](used) as d:
+        for again in (used, used.parent / "." / used.name, str(used), link):
+            with pytest.raises(StorageError, match="in use"):
+                ReplicatedDict[Any, Any](again)
+        d["b"] = 2
+    with ReplicatedDict[str, int](used) as d:
+        assert d == {"a": 1, "b": 2}
+
+
+@pytest.mark.parametrize(
+    ("says", "damage"),
+    [
+        pytest.param("not a SQLite file", lambda file: file.write_bytes(b"hello"), id="text"),
+        pytest.param("", lambda file: file.write_bytes(b"SQLite format 3\0" + b"\xff" * 8000), id="only a header"),
+        pytest.param("missing, but mark is there", Path.unlink, id="file gone"),
+        pytest.param("", lambda file: (file.unlink(), file.mkdir()), id="a directory"),
+    ],
+)
+def test_damaged_file(used: Path, says: str, damage: Any) -> None:
+    """A damaged or foreign database raises a `StorageError` that names it, and is left unchanged."""
+    damage(used / FILE)
+    before = contents(used)
+    for _ in range(2):
+        with pytest.raises(StorageError) as raised:
+            ReplicatedDict[Any, Any](used)
+        assert FILE in str(raised.value) and says in str(raised.value)
+        assert contents(used) == before
+
+
+# -- addresses ------------------------------------------------------------------------------------------------------
+
+
+def test_another_address_on_the_same_directory(tmp_path: Path) -> None:
+    """A directory belongs to one node. Opening it with another address raises a `ValueError` that names both."""
+    first, second = free_addresses(2)
+    for own, *others in ((None, first), (first, second, None)):
+        path = tmp_path / ("networked" if own else "alone")
+        with ReplicatedDict[Any, Any](path, address=own) as d:
+            d["a"] = 1
+        before = contents(path)
+        for other in others:
+            with pytest.raises(ValueError, match=rf"{own or 'local'}, not to {other or 'local'}"):
+                ReplicatedDict[Any, Any](path, address=other)
+        assert contents(path) == before
+        with ReplicatedDict[Any, Any](path, address=own) as d:
+            assert d == {"a": 1}
+
+
+def test_all_founders_may_be_given_the_same_list(tmp_path: Path) -> None:
+    """`peers=` may be any iterable and include the node's own address, in any spelling, so one list fits all."""
+    first, second = (address.replace("127.0.0.1", "localhost") for address in free_addresses(2))
+    everybody = [first, second.replace("localhost", "LOCALHOST.")]
+    with (
+        ReplicatedDict[Any, Any](tmp_path / "1", address=first, peers=(each for each in everybody)) as one,
+        ReplicatedDict[Any, Any](tmp_path / "2", address=second, peers=set(everybody)) as two,
+    ):
+        one["k"] = 1
+        assert two.get("k", linearizable=True) == 1
+        assert {each.address for each in two.members()} == {first, second}
+
+
+def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With `listen=`, the node listens there, and `address=` is only its name. If it can't, the error says why."""
+    address, listen = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path, address=address, listen=listen) as d:
+        assert d.status().address == address
+        with Client(listen, security=security_for(listen, None, None, False)) as client:
+            assert client.request(GetStatusRequest).status.address == address
+        with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
+            pass  # the node doesn't listen here
+        with pytest.raises(ReplidictError, match=f"can't listen on {listen}, which listen= names: .*in use"):
+            ReplicatedDict(tmp_path / "other", address="127.0.0.1:1", listen=listen)
+    monkeypatch.setattr(sockets, "listener_at", Mock(side_effect=OSError(errno.EADDRNOTAVAIL, "not here")))
+    with pytest.raises(ReplidictError, match=r"no such address: .* add listen='0\.0\.0\.0:7001'"):
+        ReplicatedDict(tmp_path / "other", address="127.0.0.1:7001")
+
+
+@pytest.mark.parametrize("spelled", ["[0:0::1]:{}", "localhost.:{}"])
+def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path, spelled: str) -> None:
+    """Release 0.2.0 stored addresses as the user had written them. Such a node can still be opened, keeps its name, and
+    is found under any spelling."""
+    port, another = (address.rpartition(":")[2] for address in free_addresses(2))
+    name = spelled.format(port)
+    other = spelled.format(another)
+    directory = Directory(tmp_path)
+    directory.create_database(name, lambda: founded_by([name]))
+    directory.close()
+    for address in (name, f"[::1]:{port}" if "[" in name else f"LocalHost:{port}"):
+        with ReplicatedDict[Any, Any](tmp_path, address=address) as d:
+            d["k"] = address
+            assert d.status().address == name
+            d.transfer_leadership(address)
+            with pytest.raises(ReplidictError, match="the only voter"):
+                d.remove_peer(address)
+            d.add_peer(other, voter=False)
+            assert len(d.members()) == 2
+            d.remove_peer(other)
+
+
+def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Once a cluster is founded, another `peers=` is only logged, and the stored members are used."""
+    with cluster(tmp_path, 2) as nodes:
+        before = nodes[0].status()
+    with ReplicatedDict[Any, Any](tmp_path / "n0", address=before.address, peers=free_addresses(1)) as d:
+        assert d.status().peers == before.peers
+    assert "so it is ignored" in caplog.text
+
+
+def test_other_founders_are_another_cluster() -> None:
+    """Nodes that were given different lists of founders belong to different clusters."""
+    founders = ["n1:1", "n2:1"]
+    cluster_id = founded_by(founders).cluster_id
+    assert cluster_id == founded_by(reversed(founders)).cluster_id
+    assert cluster_id != founded_by([*founders, "n3:1"]).cluster_id
+
+
+def test_an_address_is_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Passing an address as the directory creates a directory of that name, and warns."""
+    monkeypatch.chdir(tmp_path)
+    plain: type[ReplicatedDict[Any, Any]] = ReplicatedDict  # `ReplicatedDict[...]()` is called by `typing`
+    with pytest.warns(UserWarning, match="localhost:7000 is taken for a directory") as warned:
+        plain("localhost:7000").close()
+    assert warned[0].filename == __file__
+    plain("localhost:7000").close()  # no warning: the directory exists, so it is meant
+
+
+def _fill(t):
+    for number in range(5000):
+        t[number] = bytes(2**20)
+
+
+OVERSIZED = {
+    "list": lambda d: d.set("k", [bytes(2**20)] * 5000),
+    "tuples": lambda d: d.update({"k": [("é" * 2**20,)] * 5000}),
+    "bytearrays": lambda d: d.submit("k", [bytearray(2**20)] * 5000),
+    "typed": lambda d: d.sub("a/", type=list[str]).set("k", ["x" * 2**20] * 5000),
+    "job": lambda d: d.queue("q/").put({"parts": ["x" * 2**20] * 5000}),
+    "expected value": lambda d: d.compare_and_set("k", [bytes(2**20)] * 5000, 1),
+    "transaction": lambda d: d.transact(_fill),
+    "jobs of a transaction": lambda d: d.transact(lambda t: [d.queue("q/").put(bytes(2**20), t) for _ in range(5000)]),
+}
+
+
+@pytest.mark.parametrize("name", OVERSIZED)
+def test_gigabytes_are_refused_before_they_are_built(d, name):
+    """The call raises the usual error, having used a small part of the memory that the whole would take."""
+    tracemalloc.start()
+    try:
+        with pytest.raises(EncodingError, match=r"max_(value|command)_bytes"):
+            OVERSIZED[name](d)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 200 * 2**20
+    assert not d
+
+
+def test_a_transaction_may_exceed_the_limit_until_its_body_ends(d):
+    """Writes that the body replaces or takes back don't count, however many there were."""
+    with d.transaction() as t:
+        t["draft"] = bytes(2**20)
+        for _ in range(100):
+            t["scratch"] = bytes(2**20)
+        del t["scratch"]
+        t["draft"] = "final"
+    assert d == {"draft": "final"}

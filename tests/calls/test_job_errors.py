@@ -1,0 +1,45 @@
+"""The text that is stored as a job's error."""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+
+from replidict.calls.job_errors import error_text
+from replidict.fsm.queues import ERROR_MAX
+
+
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+def test_the_members_of_groups_come_first_and_only_once():
+    """A full dict keeps only the beginning of the text."""
+    inner = ExceptionGroup("inner", [caused(KeyError("k"), OSError("disk")), OSError("full")])
+    assert error_text(BaseExceptionGroup("outer", [OSError("full"), inner])) == (
+        "OSError: full; KeyError: 'k'; caused by OSError: disk; in ExceptionGroup: inner; in ExceptionGroup: outer"
+    )
+
+
+def test_causes_are_shown_as_in_a_traceback():
+    """But not a cancellation, nor what was being handled before the job was taken. A cycle ends."""
+    error = ValueError("cleanup")
+    first = OSError("full")
+    error.__context__ = first
+    first.__context__ = error
+    assert error_text(error) == "ValueError: cleanup; while handling OSError: full"
+    assert error_text(error, first) == error_text(caused(error, None)) == "ValueError: cleanup"
+    assert error_text(caused(TimeoutError(), CancelledError())) == "TimeoutError"
+
+
+def test_the_text_is_bounded_and_keeps_the_root_cause():
+    """Messages may be long, groups wide, and groups and chains deeper than the recursion limit."""
+    long = OSError("full")
+    deep = long
+    for number in range(50):
+        long = caused(ValueError(f"{number}" * 5000), long)
+    for number in range(2000):
+        deep = ExceptionGroup(f"{number}", [deep])
+    wide = ExceptionGroup("many", [OSError("full"), *map(KeyError, range(5000))])
+    for text in map(error_text, (long, deep, wide)):
+        assert len(text) <= ERROR_MAX and "OSError: full" in text and "; ..." in text

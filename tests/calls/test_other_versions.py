@@ -1,0 +1,452 @@
+"""Two versions of a class use the same records: `keep_unknown=`, renamed fields, and added ones."""
+
+import asyncio
+import random
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Literal
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pytest
+from pydantic import AliasPath, BaseModel, Field, model_validator
+from typing_extensions import TypedDict
+
+from replidict import DecodingError, EncodingError, TransactionConflict
+from replidict.calls.typed.recent_reads import RecentReads
+from replidict.testing import Cluster
+from tests.support.clusters import emptied
+
+
+@dataclass(frozen=True)
+class Line:
+    name: str
+    count: int = 1
+
+
+class Order(BaseModel):
+    paid: bool = False
+    lines: list[Line] = []
+
+
+STORED = {"paid": False, "lines": [], "gift": "the lighthouse"}
+PAID = Order(paid=True)
+
+WRITES = {
+    "set": lambda view: view.set("k", PAID, ttl=600),
+    "keep_ttl": lambda view: view.set("k", PAID, keep_ttl=True),
+    "submit": lambda view: view.submit("k", PAID).result(),
+    "update": lambda view: view.update(k=PAID, new=PAID),
+    "set_many": lambda view: view.set_many({"k": PAID}, ttl=600),
+    "replace": lambda view: view.replace("k", PAID, revision=view.versioned("k").revision),
+    "set_if": lambda view: view.set_if("k", PAID, revision=view.versioned("k").revision),
+    "compare_and_set": lambda view: view.compare_and_set("k", Order(), PAID),
+    "transaction": lambda view: view.transact(lambda t: t.set("k", PAID)),
+    "coroutine": lambda view: asyncio.run(view.aio.set("k", PAID)),
+}
+
+
+@pytest.fixture
+def d(dict_of_module):
+    dict_of_module._core.codec._reads = RecentReads()  # a record of this test may equal one that another has read
+    return emptied(dict_of_module)
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_every_write_keeps_drops_or_warns(any_dict, write):
+    for keep_unknown in (True, False, None, None):
+        any_dict["orders/new/k"] = STORED
+        view = any_dict.sub("orders/", type=Order, keep_unknown=keep_unknown).sub("new/")
+        if keep_unknown is None:
+            assert "k" in view  # without a copy, only values that were read can cause a warning
+        is_first = not any_dict._core.keyspace.warned
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            WRITES[write](view)
+        assert any_dict["orders/new/k"] == (STORED if keep_unknown else {"lines": []}) | {"paid": True}
+        told = [str(each.message) for each in caught]
+        assert len(told) == (keep_unknown is None and is_first)
+        assert all("'gift', which Order doesn't know. Pass keep_unknown=True" in text for text in told)
+    any_dict._core.keyspace.warned.clear()
+
+
+def test_a_condition_that_fails_stores_nothing(d):
+    revision = d.set("orders/k", STORED)
+    view = d.sub("orders/", type=Order, keep_unknown=True)
+    assert not view.replace("k", PAID, revision=revision + 1) and view.set_if("k", PAID, revision=None) is None
+    assert not view.compare_and_set("k", PAID, PAID) and not view.replace("absent", PAID, revision=revision)
+    assert d.revision == revision
+
+
+def test_only_keeping_makes_a_write_conflict(d):
+    def write(keep_unknown):
+        with d.transaction() as t:
+            t.sub("orders/", type=Order, keep_unknown=keep_unknown)["k"] = PAID
+            d["orders/k"] = STORED
+
+    write(None)
+    with pytest.raises(TransactionConflict):
+        write(True)
+
+
+def line(name, count=1, **more):
+    return {"name": name, "count": count, **more}
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+class Size(TypedDict):
+    width: int
+
+
+class Row(msgspec.Struct, array_like=True, tag="row"):
+    name: str
+
+
+class Renamed(BaseModel, validate_by_name=True):
+    comment: str = Field("", validation_alias="note")
+    labels: dict[str, str] = {}
+
+
+class Migrated(BaseModel):
+    comment: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_note(cls, data):
+        return data | {"comment": data["note"]} if "note" in data else data
+
+
+class Parcel(BaseModel):
+    content: Line = Field(alias="Content")
+
+
+class Point(BaseModel):
+    x: int
+    y: int = 0
+
+
+class Task(BaseModel):
+    title: str
+    id: int
+
+
+class Flat(BaseModel):
+    city: str = Field(validation_alias=AliasPath("address", "city"))
+
+
+class WiderFlat(Flat):
+    street: str = Field("", validation_alias=AliasPath("address", "street"))
+
+
+class Login(msgspec.Struct, tag="login", frozen=True):
+    user: str
+
+
+class Logout(Login, tag="logout"):
+    pass
+
+
+class Reading(msgspec.Struct):
+    value: float
+
+
+class Stop(msgspec.Struct, tag="stop"):
+    pass
+
+
+def task(number, **more):
+    return {"id": number, "title": ""} | more
+
+
+def event(tag, user="a", **more):
+    return {"type": tag, "user": user} | more
+
+
+A = line("a", color="red")
+B = line("b", color="blue")
+IN = event("login", color="red")
+OUT = event("logout", color="blue")
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "value", "expected"),
+    [
+        (list[Line], [A, B], [Line("b"), Line("a")], [B, A]),
+        (list[Line], [A, B], [Line("b", 2)], [B | {"count": 2}]),
+        (list[Line], [A, B], [Line("c"), Line("a"), Line("b")], [line("c"), A, B]),
+        (list[Line | None], [A], [None, Line("a")], [None, A]),
+        (list[Line], [A, A], [Line("a")], [A]),
+        (list[Line], [line("a"), B], [Line("b"), Line("c")], [B, line("c")]),
+        (list[Line | Card], [A], [Card()], [{"kind": "card"}]),
+        (list[Point], [{"z": 3, "x": 1}], [Point(x=2), Point(x=1)], [{"x": 2, "y": 0}, {"x": 1, "y": 0, "z": 3}]),
+        (list[Task], [{"id": 1, "title": "a", "z": 3}], [Task(id=1, title="b")], [{"id": 1, "title": "b", "z": 3}]),
+        (list[Task], [task(1, z=3), task(2, z=4)], [Task(**task(2)), Task(**task(3))], [task(2, z=4), task(3)]),
+        (list[Login | Logout], [IN, OUT], [Logout("a"), Login("a")], [OUT, IN]),
+        (list[Login | Logout], [IN], [Logout("a"), Login("a")], [event("logout"), IN]),
+        (tuple[Login | Logout, ...], (IN, OUT), (Logout("a"), Login("a")), (OUT, IN)),
+        (list[Login], [event("login")], [Login("b")], [event("login", "b")]),
+        (list[Reading], [{"value": 1, "z": 3}], [Reading(2.0), Reading(1.0)], [{"value": 2}, {"value": 1, "z": 3}]),
+        (list[Stop], [{"type": "stop", "z": 3}], [Stop(), Stop()], [{"type": "stop", "z": 3}, {"type": "stop"}]),
+        (frozenset[Login | Logout], [event("logout")], frozenset({Login("a")}), [event("login")]),
+        (frozenset[Login | Logout], [IN, OUT], frozenset(), frozenset()),
+        (list[Row], [["row", "a", 5]], [Row("b"), Row("a")], [["row", "b"], ["row", "a", 5]]),
+        (list[Size], [{"width": 1, "z": 2}], [{"width": 3}, {"width": 1}], [{"width": 3}, {"width": 1, "z": 2}]),
+        (list[Parcel], [{"Content": A}], [Parcel(Content=Line("a", 2))], [{"content": A | {"count": 2}}]),
+        (tuple[Line, int], (A, 1), (Line("z", 9), 2), (line("z", 9, color="red"), 2)),
+        (frozenset[Line], [A, B], frozenset({Line("b")}), [B]),
+        (dict[str, Line], {"x": A, "y": B}, {"y": Line("b", 2)}, {"y": B | {"count": 2}}),
+        (dict[int, Line], {1: A, 2: B}, {2: Line("b")}, {2: B}),
+        (dict[int, Line], {"1": A, "2": B}, {2: Line("b"), 3: Line("c")}, {2: B, 3: line("c")}),
+        (list[list[Line]], [[A]], [[Line("c", 3)], [Line("a", 2)]], [[line("c", 3)], [A | {"count": 2}]]),
+        (Parcel, {"Content": A}, Parcel(Content=Line("a", 2)), {"content": A | {"count": 2}}),
+        (Line | None, A, None, None),
+        (Card | Cash, {"kind": "card", "number": 1}, Cash(), {"kind": "cash"}),
+        (Card | Cash, {"kind": "card", "number": 1}, Card(), {"kind": "card", "number": 1}),
+        (Size, {"width": 1, "height": 2}, {"width": 3}, {"width": 3, "height": 2}),
+        (Row, ["row", "a", 5], Row("b"), ["row", "b", 5]),
+        (Line, line(5, color="red"), Line("a"), A),
+        (Line, "no record", Line("a"), line("a")),
+        (Renamed, {"note": "old", "more": 1}, Renamed(comment="new"), {"comment": "new", "labels": {}, "more": 1}),
+        (Renamed, {"note": "a", "comment": "b"}, Renamed(comment="c"), {"note": "a", "comment": "c", "labels": {}}),
+        (Migrated, {"note": "old", "more": 1}, Migrated(comment="new"), {"comment": "new", "more": 1}),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*has no tag")
+def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected):
+    d["v/k"] = stored
+    view = d.sub("v/", type=kind, keep_unknown=True)
+    view["k"] = value
+    assert d["v/k"] == expected and view["k"] == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "value"),
+    [
+        (list[Line], [A, B], [Line("b"), Line("new")]),
+        (list[Line], [A], [Line("new")]),
+        (list[Line], [A], [Line("x", 2), Line("new", 3)]),
+        (list[Line], [A, line("a", color="blue")], [Line("a")]),
+        (list[Line], [A], [Line("a", 2), Line("a", 3)]),
+        (frozenset[Line], [A], frozenset({Line("new")})),
+        (list[Point], [{"x": 1, "y": 1, "color": "red"}], [Point(x=1, y=2)]),
+        (list[Order], [{"lines": [A]}], [Order(paid=True)]),
+        (list[Task], [task(1, color="red")], [Task(id=1, title="a"), Task(id=1, title="b")]),
+        (frozenset[Login | Logout], [IN, OUT], frozenset({Login("a"), Logout("a")})),
+    ],
+)
+def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, stored, value):
+    d["v/k"] = stored
+    with pytest.raises(EncodingError, match=r"'v/k'.*which item of the list has the field 'color'"):
+        d.sub("v/", type=kind, keep_unknown=True)["k"] = value
+    assert d["v/k"] == stored
+
+
+def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
+    """Each item has its name in a field that `Line` doesn't know. Only an edit that both takes a name away and brings
+    a new one may be refused."""
+    d = replidict_dict
+    rng = random.Random(0)
+    view = d.sub("v/", type=list[Line], keep_unknown=True)
+    for _ in range(300):
+        stored = [line(name, rng.randint(1, 2), owner=name) for name in rng.sample("abcd", rng.randint(1, 4))]
+        edited = [each | {"count": rng.randint(1, 2)} for each in stored if rng.random() < 0.8]
+        edited = [each | {"name": each["name"].upper()} if rng.random() < 0.1 else each for each in edited]
+        edited += [line(name) for name in rng.sample("xy", rng.randint(0, 2))]
+        rng.shuffle(edited)
+        before, after = ({each["name"] for each in items} for items in (stored, edited))
+        with d.transaction() as t:
+            t["v/k"] = stored
+            try:
+                t.sub(view)["k"] = [Line(each["name"], each["count"]) for each in edited]
+            except EncodingError:
+                assert before - after and after - before
+            else:
+                assert t["v/k"] == edited
+
+
+def test_the_neighbors_of_an_alias_path_are_kept(d):
+    d["v/k"] = {"address": {"city": "Bern", "street": "Marktgasse"}}
+    d["v/alone"] = {"address": {"city": "Bern"}}
+    view = d.sub("v/", type=Flat, keep_unknown=True)
+    view["k"] = Flat(address={"city": "Thun"})
+    view["alone"] = Flat(address={"city": "Thun"})
+    assert (d["v/k"], d["v/alone"]) == ({"city": "Thun", "address": {"street": "Marktgasse"}}, {"city": "Thun"})
+    assert dict(d.sub("v/", type=WiderFlat)["k"]) == {"city": "Thun", "street": "Marktgasse"}
+
+
+MOVES = {
+    "pop and set": lambda view: view.set("k", view.pop("k")),
+    "pop and rebuild": lambda view: view.set("k", Line(view.pop("k").name.upper())),
+    "another key": lambda view: view.set("new", view["k"]),
+    "over another record": lambda view: view.set("other", view["k"]),
+    "a copy": lambda view: view.set("new", replace(view["k"], count=2)),
+    "a copy through text": lambda view: view.set("new", Line(view.pop("k").name.encode().decode(), 2)),
+    "add": lambda view: view.add("k", view.pop("k")),
+    "setdefault": lambda view: view.setdefault("new", view.get("k")),
+    "set_if": lambda view: view.set_if("new", view["k"], revision=None),
+    "clear and update": lambda view: view.update((view.snapshot(), view.clear())[0]),
+    "transaction": lambda view: view.transact(lambda t: t.set("k", t.pop("k"))),
+    "another view": lambda view: view.sub("all/", type=list[Line]).set("k", [view["k"]]),
+    "queue": lambda view: view.queue("q/").put(view["k"]),
+}
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
+    """A new record is not, nor one whose unknown field has changed since it was read."""
+    d._core.keyspace.warned.clear()
+    d = d.sub(f"{move}/")
+    d.update({"v/k": line("tea", color="red"), "v/other": B})
+    view = d.sub("v/", type=Line, keep_unknown=True)
+    read = view["k"]
+    d["v/k"] = line("tea", color="green")
+    view.update(k=read, fresh=Line("jam"))
+    view.setdefault("k", read)
+    with pytest.warns(UserWarning, match="lacks the field 'color' of the record"):
+        MOVES[move](view)
+
+
+def test_a_copy_of_a_record_of_small_numbers_is_warned_of(replidict_dict):
+    """Python shares such values, so their identity says nothing."""
+    replidict_dict["v/k"] = A
+    view = replidict_dict.sub("v/", type=Line, keep_unknown=True)
+    with pytest.warns(UserWarning, match="'color'"):
+        view["new"] = replace(view.pop("k"), count=2)
+
+
+def test_an_object_that_moves_within_its_record_is_warned_of(replidict_dict):
+    """One that is removed is not."""
+    replidict_dict["v/k"] = {"todo": [A, line("b", color="red")], "done": []}
+    view = replidict_dict.sub("v/", type=dict[str, list[Line]], keep_unknown=True)
+    view["k"] = {"todo": view["k"]["todo"][:1], "done": []}
+    with pytest.warns(UserWarning, match="'color'"):
+        view["k"] = {"todo": [], "done": view["k"]["todo"]}
+
+
+def test_a_union_without_tags_is_warned_of(replidict_dict):
+    """An old version would read a new member as an old one, if it has that one's fields."""
+    for kind in (Point | Task, list[Annotated[Card | Cash, "paid"] | Task]):
+        replidict_dict.queue("q/", type=kind, exact=False)
+        with pytest.warns(UserWarning, match="has no tag"):
+            replidict_dict.queue("q/", type=kind)
+
+
+def test_an_extra_key_does_not_replace_a_field(d):
+    class Event(BaseModel, extra="allow"):
+        id: str = Field(alias="_id")
+
+    for exact in (True, False, None):
+        with pytest.raises(EncodingError, match="an extra key would replace"):
+            d.sub("v/", type=list[Event], exact=exact)["k"] = [Event(_id="ours", id="theirs")]
+
+
+def test_a_registration_keeps_unknown_fields(d):
+    d["v/k"] = A
+    with d.sub("v/", type=Line, keep_unknown=True).register("k", Line("a", 2)) as registration:
+        assert d["v/k"] == A | {"count": 2}
+        registration.update(Line("a", 3))
+        assert d["v/k"] == A | {"count": 3}
+
+
+@pytest.mark.filterwarnings("ignore:.*has no tag")
+def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
+    for kind, first, second in [
+        (dict[str, Line], {"x": Line("a")}, {}),
+        (list[Login], [Login("a"), Login("b")], [Login("c")]),
+        (Order, Order(lines=[Line("a"), Line("b")]), Order(lines=[Line("b")])),
+        (Line | Card, Line("a"), Card()),
+    ]:
+        view = d.sub(f"{kind}/", type=kind)
+        view["k"] = first
+        view["k"] = second
+        assert view["k"] == second
+
+
+def test_a_class_that_forbids_unknown_fields_can_not_keep_them(d):
+    class Closed(BaseModel, extra="forbid"):
+        paid: bool
+
+    d["v/k"] = STORED
+    with pytest.raises(EncodingError, match="'v/k' can't keep the stored fields that Closed"):
+        d.sub("v/", type=Closed, keep_unknown=True)["k"] = Closed(paid=True)
+    assert d["v/k"] == STORED
+
+
+def test_two_versions_update_the_same_record_at_once():
+    """Each version counts in a field that the other doesn't know, with plain writes on different nodes."""
+    versions = [msgspec.defstruct("Counts", [(name, int, 0)]) for name in ("old", "new")]
+
+    def count(node, kind):
+        view = node.sub("counts/", type=kind, keep_unknown=True)
+        for _ in range(40):
+            view["k"] = kind(msgspec.structs.astuple(view.get("k", kind()))[0] + 1)
+
+    with Cluster(3, timeout=60) as cluster, ThreadPoolExecutor() as pool:
+        list(pool.map(count, cluster, versions))
+        assert cluster[2].get("counts/k", linearizable=True) == {"old": 40, "new": 40}
+
+
+def test_a_fields_own_name_beats_its_alias(d):
+    labels = {"note": "a", "comment": "b"}
+    d["v/k"] = [{"note": "old", "comment": "new", "labels": labels}, {"note": "only"}]
+    d["v/invalid"] = [{"note": None, "comment": "new"}]
+    view = d.sub("v/", type=list[Renamed])
+    assert view["k"] == [Renamed(comment="new", labels=labels), Renamed(comment="only")]
+    assert view["invalid"] == [Renamed(comment="new")]
+
+
+@dataclass
+class AsDataclass:
+    count: int
+    id: UUID = field(default_factory=uuid4)
+
+
+@attrs.frozen
+class AsAttrs:
+    count: int
+    id: UUID = attrs.Factory(uuid4)
+
+
+class AsModel(BaseModel, frozen=True):
+    count: int
+    id: UUID = Field(default_factory=uuid4)
+
+
+class AsStruct(msgspec.Struct, frozen=True):
+    count: int
+    id: UUID = msgspec.field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("kind", [AsDataclass, AsAttrs, AsModel, AsStruct])
+def test_compare_and_set_ignores_what_a_factory_has_filled_in(d, kind):
+    d["v/k"] = [{"count": 1}]
+    view = d.sub("v/", type=list[kind])
+    assert not view.compare_and_set("k", [kind(count=2)], [])
+    assert view.compare_and_set("k", read := view["k"], read)
+    assert not view.compare_and_set("k", [kind(count=1)], []), "the id is stored now"
+
+
+def test_a_watch_that_resyncs_gets_past_a_repaired_value(any_dict):
+    lines = any_dict.sub("lines/", type=Line)
+    with lines.watch(resync=True) as watch:
+        before = watch.revision
+        any_dict["lines/k"] = {"name": 5}
+        for _ in range(2):
+            with pytest.raises(DecodingError, match="'lines/k'"):
+                watch.next(60)
+        assert before <= watch.revision < any_dict.revision
+        with lines.watch(snapshot=True, resync=True) as late:
+            lines["k"] = Line("a")
+            for change in (watch.next(60), late.next(60)):
+                assert (change.kind, change.events[0].value) == ("snapshot", Line("a"))
+        lines["k"] = Line("b")
+        assert watch.next(60).events[0][2:4] == (Line("b"), Line("a"))

@@ -1,0 +1,208 @@
+"""What a transaction's reads cost, and what they see, while others write to the dict."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from replidict import Options, ReadTimeout, ReplicatedDict, TransactionConflict
+from replidict.api.transact import Attempts
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.read_set import FEW_KEYS
+from replidict.calls.remote_read_set import RemoteReadSet
+from replidict.fsm.key_map import Hiding, KeyMap
+from replidict.local_copy.watch_history import MIRRORED_ENTRIES
+from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, wait_until
+from tests.support.concurrency import meanwhile
+from tests.support.internals import copy_of
+
+COUNT = 200
+
+READS = {
+    "old keys": lambda d, t, number: t[f"old/{number}"],
+    "absent keys": lambda d, t, number: t.get(f"absent/{number}"),
+    "numbers": lambda d, t, number: t.get(number),
+    "new keys": lambda d, t, number: (meanwhile(d.set, f"new/{number}", 0), t[f"new/{number}"]),
+    "prefixes": lambda d, t, number: t.scan(f"old/{number}/"),
+}
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_dict, read):
+    """With a write between any two reads, the work still grows only with the number of reads."""
+    d = replidict_dict
+    d.update({f"old/{number}": 0 for number in range(COUNT)})
+    with (
+        mock.patch.object(KeyMap, "find", autospec=True, side_effect=KeyMap.find) as find,
+        mock.patch.object(Keyspace, "has_summary", autospec=True, side_effect=Keyspace.has_summary) as has_summary,
+        d.transaction() as t,
+    ):
+        for number in range(COUNT):
+            read(d, t, number)
+            d["visits"] = number
+        t["result"] = 1
+    assert find.call_count + has_summary.call_count < 8 * COUNT
+
+
+@pytest.mark.parametrize("read", [lambda t, key: t.get(key), lambda t, key: t.scan(key)], ids=["absent keys", "scans"])
+def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
+    with (
+        alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d,
+        mock.patch.object(KeyMap, "find", autospec=True, side_effect=KeyMap.find) as find,
+        mock.patch.object(Keyspace, "has_summary", autospec=True, side_effect=Keyspace.has_summary) as has_summary,
+        d.transaction() as t,
+    ):
+        for number in range(COUNT // 2):
+            read(t, f"a/{number}/")
+            d["a/visits"] = number
+    assert find.call_count + has_summary.call_count < 8 * COUNT
+
+
+def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict_of_module):
+    """It goes on seeing the state at which it began."""
+    d = emptied(dict_of_module)
+    d.update({"a": 1, "b": 2, "c": 3, 4: 4, "e/1": 5})
+    with d.transaction() as t:
+        assert t["a"] == 1
+        d["a"] = 0
+        assert (t["b"], t["c"], t[4], t["a"]) == (2, 3, 4, 1)
+        if copy_of(d).prefixes is None:  # only a full copy knows which keys were removed
+            assert "absent" not in t and t.scan("e/") == [("e/1", 5)]
+
+
+def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
+    d = replidict_dict
+    d["a"] = 1
+    assert d.transact(lambda t: (t["a"], meanwhile(d.increment, "a")), attempts=1) == (1, 2)
+
+
+@pytest.mark.parametrize("history", [3, 10_000])
+def test_all_reads_are_from_one_state(tmp_path, history):
+    """Reads and other writes alternate at random. All that a body has seen was true at one revision, and it commits a
+    write only if that is still true. It makes no difference if the history has dropped some changes."""
+    rng = random.Random(history)
+    keys = [*(f"{group}/{number}" for group in range(20) for number in range(5)), *range(50)]
+
+    def look(m, what):
+        return sorted((k, v) for k, v in m.items() if str(k).startswith(what)) if what in prefixes else m.get(what)
+
+    prefixes = {f"{group}/" for group in range(20)}
+    with ReplicatedDict(tmp_path / "d", options=Options(history_entries=history), timeout=60) as d:
+        d.update(dict.fromkeys(keys[::2], 0))
+        for run in range(40):
+            states = [d.snapshot()]
+            seen = []
+            with suppress(TransactionConflict), d.transaction() as t:
+                for what in rng.choices([*keys, *sorted(prefixes)] if run % 2 else keys, k=60):
+                    seen.append((what, t.scan(what) if what in prefixes else t.get(what)))
+                    if len(seen) > 35 and rng.random() < 0.3:
+                        d.update(dict.fromkeys(rng.sample(keys, 2), rng.random()))
+                        states.append(d.snapshot())
+                        d.pop(rng.choice(keys), None)
+                        states.append(d.snapshot())
+                t["run"] = run
+            fitting = [state for state in states if all(look(state, what) == found for what, found in seen)]
+            assert fitting and (d.get("run") != run or fitting[-1] is states[-1])
+
+
+def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp_path):
+    """The next run reads from a node that may lag behind, so a majority must have confirmed that node."""
+    with (
+        cluster(tmp_path, 2, options=QUICK, timeout=60) as (node, other),
+        opener_for(node, tmp_path / "n0", "connected-none", timeout=60)() as d,
+    ):
+        d.update(a=1, b=2)
+
+        def body(t):
+            if t["a"] == 1:
+                meanwhile(d.set, "a", 0)
+                other.close()
+                wait_until(lambda: node.status().leader is None, "the majority is lost")
+            return t["b"]
+
+        with mock.patch.object(Attempts, "seconds", return_value=0.05), pytest.raises(ReadTimeout):
+            d.transact(body)
+
+
+@pytest.mark.parametrize("read", [lambda t: t.get("e/2"), lambda t: t.scan("e/")], ids=["key", "scan"])
+@pytest.mark.parametrize("earlier", [0, 2 * FEW_KEYS])
+def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earlier):
+    """Keys are hidden before their `Tick` is committed. If a new leader lacks it, they return without any history."""
+    d = replidict_dict
+    d.update({"e/1": 1, "e/2": 2})
+    machine = copy_of(d).machine
+    machine.readable = Hiding(machine.items, ["e/1", "e/2"])
+    with pytest.raises(TransactionConflict, match="'e/1' changed"), d.transaction() as t:
+        assert not any(map(t.get, [*range(earlier), "e/1"]))
+        machine.readable = machine.items
+        read(t)
+
+
+def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(replidict_dict):
+    """The node's thread adds the pieces of a revision one by one."""
+    d = replidict_dict
+    d.update(a=1, b=2, c=3)
+    history = copy_of(d).history
+    changes_after = history.changes_after
+
+    def while_it_adds_pieces(revision):
+        d.delete_many(["b", "c"])
+        return changes_after(revision)[:-1]
+
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        assert t["a"] == 1
+        meanwhile(d.set, "a", 0)
+        with mock.patch.object(history, "changes_after", partial(meanwhile, while_it_adds_pieces)):
+            assert "absent" not in t
+        t.get("c")
+
+
+def test_scans_of_an_idle_dict_do_not_send_the_earlier_reads_to_the_node(tmp_path):
+    with (
+        alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d,
+        mock.patch.object(RemoteReadSet, "_expected", autospec=True, side_effect=RemoteReadSet._expected) as sent,
+        d.transaction() as t,
+    ):
+        assert not any(t.scan(f"{number}/") for number in range(10))
+    assert not sent.called
+
+
+HARMLESS = {
+    "setdefault": lambda d: d.setdefault("a", 0),
+    "add": lambda d: d.add("a", 0, ttl=3600),
+    "expire": lambda d: d.expire("a", 3600),
+    "pop": lambda d: d.pop("absent", None),
+    "delete_many": lambda d: d.delete_many(["absent"]),
+}
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_module):
+    """Others cause the conflicts here, so the call must go on."""
+    d = emptied(dict_of_module)
+
+    def body(t, write):
+        t["b"] = t["a"], t.get("absent")
+        write(d)
+        if t["a"] < 2:
+            meanwhile(d.increment, "a")
+
+    for write in HARMLESS.values():
+        d["a"] = 0
+        d.transact(body, write)
+        assert d["b"] == (2, None)
+
+
+@pytest.mark.parametrize("others", [0, MIRRORED_ENTRIES])
+def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
+    with alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d:
+        d.update(a1=1, a2=2)
+        with pytest.raises(TransactionConflict, match="'a1' changed"), d.transaction() as t:
+            assert t["a1"] and not any(t.get(f"a/{number}") for number in range(2 * FEW_KEYS))
+            meanwhile(d.delete_many, ["a1", "a2"])
+            d.update({f"c/{number}": 0 for number in range(others)})
+            t.get("a2")

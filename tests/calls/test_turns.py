@@ -1,0 +1,130 @@
+"""How calls of `transact` take turns."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from replidict import TransactionConflict
+from replidict.api.transact import LOSSES
+from replidict.calls.turns import LOCK_TTL, Line, Turns
+from replidict.local_copy.waiting import ThreadWaiter
+from replidict.testing import simulate
+from tests.support.concurrency import meanwhile
+from tests.support.internals import copy_of
+
+
+async def take_a_turn(d, read, seconds, timeout):
+    """Lose until it is this call's turn, and then stay in the body for some time."""
+    runs = []
+
+    async def body(t):
+        runs.append(read(t))
+        t["result"] = 1
+        await (meanwhile(d.increment, "p/a") if len(runs) <= LOSSES else asyncio.sleep(seconds))
+
+    await d.transact(body, timeout=timeout)
+
+
+async def until_locked(d):
+    while not d.locks():
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("read", [lambda t: t.get("p/a"), lambda t: t.scan("p/")], ids=["key", "prefix"])
+def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
+    """They end for the same process and for others, although the body goes on."""
+    waited = []
+
+    async def workload(d, node, random):
+        async def wait():
+            await until_locked(d)
+            await d.transact(lambda t: t.increment("p/a"), timeout=100)
+            waited.append(asyncio.get_running_loop().time() - began)
+
+        began = asyncio.get_running_loop().time()
+        waiting = asyncio.create_task(wait())
+        if node == 0:
+            with pytest.raises(TransactionConflict):
+                await take_a_turn(d, read, seconds=20, timeout=8)
+        await waiting
+
+    simulate(workload, seconds=25, faults=(), check=lambda dicts: not dicts[0].locks())
+    assert len(waited) == 3 and all(8 <= seconds < 10 for seconds in waited), waited
+
+
+@pytest.mark.simulated
+def test_a_waiter_keeps_its_place_however_slow_those_before_it_are():
+    """Each call runs once without the lock and once with it, in the order of their arrival."""
+    runs = []
+
+    async def workload(d, node, random):
+        async def body(t, number):
+            runs.append(number)
+            t.increment("p/a")
+            await asyncio.sleep(2 * LOCK_TTL if runs.count(number) > 1 else 0)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(take_a_turn(d, lambda t: t.get("p/a"), seconds=3 * LOCK_TTL, timeout=100))
+            await until_locked(d)
+            for number in range(5):
+                group.create_task(d.transact(body, number, timeout=100))
+
+    simulate(workload, nodes=1, seconds=40, faults=())
+    assert runs == [*range(5)] * 2
+
+
+@pytest.mark.parametrize("step", ["join", "_ask"])
+def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_dict, step):
+    """The node's thread removes the call just before it joins a line, or requests the lock."""
+    copy = copy_of(replidict_dict)
+    turns = Turns(ThreadWaiter(copy), copy.clock() + 3600)
+    turns.wanted.add("replidict.transact a")
+    original = getattr(Line, step)
+
+    def stall(*arguments):
+        turns._deadline = 0
+        copy.call_and_wait(turns._leave_if_late)
+        original(*arguments)
+
+    with mock.patch.object(Line, step, stall):
+        next(turns.take(), None)
+    [line] = copy.locks.lines.values() or [None]
+    turns.leave()
+    assert not (copy.locks.asked or copy.locks.lines or copy.locks.checks or (line and line._waiters))
+
+
+@pytest.mark.simulated
+def test_a_call_that_loses_in_its_turn_does_not_deadlock():
+    """It has released "a" for its commit, but not "b", for which another call of its process waits. A call on another
+    node gets "a", and needs "b" too."""
+    finished = []
+
+    async def workload(d, node, random):
+        runs = []
+
+        async def first(t):
+            runs.append((t.increment("a"), t.increment("b")))
+            if len(runs) <= LOSSES:
+                await meanwhile(d.update, {"a": 0, "b": 0})
+            elif len(runs) == LOSSES + 1:
+                await asyncio.sleep(3)  # the others line up
+                runs.append(meanwhile(d.set, "a", 0))
+                await asyncio.sleep(0)  # that write is sent before the commit, but is not applied yet
+
+        if node == 0:
+            calls = [asyncio.create_task(d.transact(first, timeout=100))]
+        while len(d.locks()) < 2:
+            await asyncio.sleep(0.1)
+        if node == 0:
+            calls.append(d.transact(lambda t: t.increment("b"), timeout=100))
+        else:
+            calls = [d.transact(lambda t: (t.increment("a"), t.increment("b")), timeout=100)]
+        await asyncio.gather(*calls)
+        finished.append(node)
+
+    simulate(workload, nodes=2, seconds=15, faults=())
+    assert sorted(finished) == [0, 1]

@@ -1,0 +1,449 @@
+"""`type=`: views that store a program's own classes as plain data."""
+
+import asyncio
+import datetime as dt
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from decimal import Decimal
+from typing import Annotated, Any
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+from replidict import DecodingError, EncodingError, ReplicatedDict, ReplidictError, TransactionConflict
+from tests.api.transaction_model import CALLS, Model, outcome
+from tests.support.clusters import QUICK, emptied
+from tests.support.typed_values import (
+    KINDS,
+    Account,
+    Box,
+    Connection,
+    Limit,
+    Login,
+    Logout,
+    Order,
+    Paid,
+    Parcel,
+    Point,
+    Role,
+    Scalars,
+    Sent,
+    Shipment,
+    Tree,
+    User,
+)
+
+ANN = User("Ann", Role.ADMIN)
+BOB = User("Bob")
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    with ReplicatedDict(tmp_path_factory.mktemp("node") / "n", options=QUICK, timeout=60.0) as opened:
+        yield opened
+
+
+@pytest.fixture
+def d(dict_of_module):
+    return emptied(dict_of_module)
+
+
+# -- round trips ------------------------------------------------------------------------------------------------------
+
+
+def through_a_dict(view, one, other):
+    """Write `one` in every way, and yield what every way of reading returns."""
+    with view.watch() as watch:
+        view["set"] = other
+        view.set("set", one)
+        assert watch.next(60).events[0].value == other
+        yield watch.next(60).events[0].value
+    assert view.add("add", one)
+    yield view.setdefault("setdefault", one)
+    yield view.setdefault("setdefault", other)
+    view.submit("submit", one).result()
+    view.update({"swap": other, "replace": other}, update=one)
+    view.set_many({"set_many": one})
+    assert view.compare_and_set("swap", other, one)
+    assert view.compare_and_set("swap", other, one) == (one == other)
+    assert view.replace("replace", one, revision=view.versioned("replace").revision)
+    assert view == dict.fromkeys(view, one) and one in view.values() and ("add", one) in view.items()
+    yield from (view["set"], view.get("set"), view.get("set", linearizable=True), view.versioned("set").value)
+    yield from (*view.values(), *view.snapshot().values(), *(view | {}).values())
+    yield from (value for _, value in [*view.items(), *reversed(view.items()), *view.scan()])
+    with view.watch(snapshot=True) as watch:
+        yield from (event.value for event in watch.next(60).events)
+        yield from (view.pop("set"), view.popitem()[1], watch.next(60).events[0].previous)
+
+
+def through_a_transaction(view, one):
+    with view.transaction() as t:
+        t["a"] = one
+        t.update(b=one)
+        yield from (t["a"], t.get("add"), t.setdefault("c", one), *t.values(), t.pop("b"), t.popitem()[1])
+        yield from (value for _, value in [*t.items(), *t.scan()])
+    yield view.transact(lambda t: t.sub(view)["a"])
+
+
+def through_entries(d, kind, one):
+    jobs = d.queue("jobs/", type=kind)
+    events = d.stream("events/", type=kind)
+    jobs.put(one)
+    with d.transaction() as t:
+        jobs.put(one, t)
+        events.append(one, t.sub("other/", type=int))
+    yield from (job.value for job in jobs.scan())
+    yield events.read()[0].value
+    for _ in range(2):
+        with jobs.get(timeout=60) as job:
+            yield job.value
+    with events.follow() as entries:
+        number = events.append(one)
+        yield from (entries.next(60).value, events.read(after=number - 1)[0].value)
+
+
+async def through_coroutines(a, kind, one):
+    view = a.sub("a/", type=kind)
+    jobs = a.queue("jobs/", type=kind)
+    events = a.stream("events/", type=kind)
+    async with view.watch() as watch, events.follow() as entries:
+        await view.set("k", one)
+        await events.append(one)
+        found = [(await watch.next(60)).events[0].value, (await entries.next(60)).value]
+    await jobs.put(one)
+    async with jobs.get(timeout=60) as job, a.transaction() as t:
+        t.sub(view)["job"] = job.value
+        job.done(t)
+    return [*found, view.sync["job"], await view.get("k"), *(await view.snapshot()).values(), await view.pop("k")]
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("name", KINDS)
+@settings(max_examples=2, deadline=None, phases=[Phase.generate])
+@given(data=st.data())
+@pytest.mark.filterwarnings("ignore:.*has no tag")
+def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, data):
+    kind, values = KINDS[name]
+    one = data.draw(values)
+    other = data.draw(values)
+    d = emptied(dict_of_module)
+    view = d.sub("v/", type=kind)
+    found = [
+        *through_a_dict(view, one, other),
+        *through_a_transaction(view, one),
+        *through_entries(d, kind, one),
+        *asyncio.run(through_coroutines(d.aio, kind, one)),
+    ]
+    assert [(type(each), each) for each in found] == [(type(one), one)] * len(found)
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("name", KINDS)
+@settings(max_examples=25, deadline=None)
+@given(data=st.data())
+@pytest.mark.filterwarnings("ignore:.*has no tag")
+def test_values_survive_conversion(whole, name, data):
+    kind, values = KINDS[name]
+    value = data.draw(values)
+    with whole.transaction() as t:
+        t.sub("v/", type=kind, keep_unknown=False)["k"] = value
+        assert t.sub("v/", type=kind)["k"] == value
+
+
+SCALARS = {
+    "when": dt.datetime(2026, 1, 2, tzinfo=dt.UTC),
+    "day": dt.date(2026, 1, 2),
+    "span": dt.timedelta(1),
+    "price": Decimal("1.10"),
+    "id": UUID(int=7),
+    "data": b"\xff",
+}
+ORDER = {"item_count": 2, "buyer": {"name": "nobody", "role": "guest"}, "place": {"x": 0, "y": 0}}
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        (ANN, {"name": "Ann", "role": "admin"}),
+        (Role.ADMIN, "admin"),
+        (Tree(Point(1, 2)), {"place": {"x": 1, "y": 2}, "children": []}),
+        (Scalars(**SCALARS), SCALARS),
+        (Login("ann"), {"type": "Login", "userName": "ann", "place": None}),
+        (Order(itemCount=2), ORDER),
+        (Parcel(Order(itemCount=2), Point(1)), {"order": ORDER, "place": {"x": 1, "y": 0}}),
+        (
+            Connection(password="secret", url="https://example.com/a", path="/a", token=b"YWJj"),
+            {"password": "secret", "url": "https://example.com/a", "path": "/a", "token": b"YWJj"},
+        ),
+    ],
+)
+def test_plain_data_is_stored(d, value, stored):
+    d.sub("v/", type=type(value))["k"] = value
+    assert d["v/k"] == stored
+
+
+@pytest.mark.parametrize(
+    ("stored", "value"),
+    [
+        ({"name": "Bob", "removed": 1}, BOB),
+        ({"x": 1, "z": 3}, Point(1, 0)),
+        ({"item_count": 2, "removed": 1}, Order(itemCount=2)),
+        ({"itemCount": 2}, Order(itemCount=2)),
+        (json.loads(msgspec.json.encode(SCALARS)), Scalars(**SCALARS)),
+    ],
+)
+def test_data_of_other_writers_is_read(d, stored, value):
+    """Missing fields get their defaults, unknown ones are ignored, and aliases and the text of JSON are understood."""
+    d["v/k"] = stored
+    view = d.sub("v/", type=type(value), keep_unknown=False)
+    assert view["k"] == value
+    assert view.compare_and_set("k", value, value)
+
+
+# -- values that don't fit --------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Admin(User):
+    level: int = 1
+
+
+@dataclass
+class Counted:
+    most: pydantic.PositiveInt
+    count: int = field(init=False, default=0)
+
+
+def changed(value, **fields):
+    for name, new in fields.items():
+        object.__setattr__(value, name, new)
+    return value
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize(
+    ("kind", "value", "text"),
+    [
+        (User, User(5), "$.name"),
+        (User, User(object()), "name"),
+        (User, User("Ann", "boss"), "$.role"),
+        (User, Admin("Ann"), "Admin would be read back as User"),
+        (User, {"name": "Ann"}, "dict would be read back as User"),
+        (set[User], {Admin("Ann")}, "Admin would be read back as User"),
+        (Box[Any], Box(ANN), "User would be read back as dict - at `$.content`"),
+        (Box[Any], Box({Role.ADMIN: 1}), "Role would be read back as str"),
+        (Box[bytes], Box("abcd"), "str would be read back as bytes - at `$.content`"),
+        (Tree, Tree(Point(1), [Tree(Point(1, "two"))]), "$.children[0].place.y"),
+        (Account, changed(Account(ANN), _balance=-1), "_balance"),
+        (Login | Logout, Login(5), "$.userName"),
+        (Order, changed(Order(itemCount=1), item_count=0), "$.item_count"),
+        (Order, changed(Order(itemCount=1), buyer=Admin("Ann")), "Admin would be read back as User - at `$.buyer`"),
+        (Shipment, Shipment(Order.model_construct(item_count=0), Role.ADMIN), "$.order.item_count"),
+        (Parcel, Parcel(Order.model_construct(item_count=0), Point(1)), "item_count"),
+        (list[Limit], [changed(Limit(1), most=0)], "$[0].most"),
+        (Box[pydantic.PositiveInt], Box(0), "$.content"),
+        (Counted, changed(Counted(1), count=5), "would lose its value - at `$.count`"),
+        (Paid | Sent, Paid(1, "sent"), "Paid would be read back as Sent"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_not_written(d, kind, value, text):
+    view = d.sub("v/", type=kind)
+    for write in (view.set, view.add, view.submit, view.setdefault, lambda *pair: view.update([pair])):
+        with pytest.raises(EncodingError) as refused:
+            write("k", value)
+        assert "'v/k'" in str(refused.value) and text in str(refused.value)
+        assert not isinstance(refused.value, DecodingError)
+    with d.transaction() as t, pytest.raises(EncodingError, match="'v/k'"):
+        t.sub(view)["k"] = value
+    for write in (d.queue("jobs/", type=kind).put, d.stream("jobs/", type=kind).append):
+        with pytest.raises(EncodingError, match="'jobs/'"):
+            write(value)
+    assert not d
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "text"),
+    [
+        (User, {"name": 5}, "$.name"),
+        (User, {}, "`name`"),
+        (Tree, {"place": {"y": 1}}, "`x` - at `$.place`"),
+        (dict[str, Point], {"a": {"x": "1"}}, "$[...].x"),
+        (Order, {"item_count": 0}, "$.item_count"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_not_read_or_removed(d, kind, stored, text):
+    d["v/k"] = stored
+    view = d.sub("v/", type=kind)
+    by_key = (view.__getitem__, view.get, view.versioned, view.pop, lambda key: d.transact(lambda t: t.sub(view)[key]))
+    for read in (*by_key, lambda _: view.scan(), lambda _: view.snapshot(), lambda _: view.popitem()):
+        with pytest.raises(DecodingError) as refused:
+            read("k")
+        assert "'v/k'" in str(refused.value) and text in str(refused.value) and refused.value.key == "k"
+    assert d["v/k"] == stored
+    assert view.delete("k")
+
+
+def test_an_entry_that_does_not_fit_names_its_key(d):
+    d.stream("v/misfits/").append(5)
+    with pytest.raises(DecodingError, match="key 'v/misfits/0000000000000001' does not fit User"):
+        d.sub("v/", type=User).stream("misfits/").read()
+
+
+def test_any_error_of_a_validator_is_reported_as_ours(d):
+    """A `KeyError` would be mistaken for an absent key."""
+    view = d.sub("v/", type=Annotated[str, pydantic.AfterValidator({"known": "known"}.__getitem__)])
+    with pytest.raises(EncodingError, match="KeyError"):
+        view["k"] = "unknown"
+    d["v/k"] = "unknown"
+    with pytest.raises(DecodingError, match="KeyError"):
+        view.pop("k", None)
+
+
+def test_a_value_that_contains_itself_is_refused(d):
+    tree = Tree(Point(1))
+    tree.children.append(tree)
+    with pytest.raises(EncodingError, match="contains itself"):
+        d.sub("v/", type=Tree)["k"] = tree
+
+
+class Plain:
+    pass
+
+
+@dataclass(frozen=True)
+class Twin(User):
+    pass
+
+
+@pytest.mark.parametrize(
+    "kind", [Plain, list[Plain], Box[Plain], User | Twin, "User", 5, ANN, [User], Box[Callable[[], int]], len], ids=repr
+)
+def test_an_unsupported_type_is_refused_when_the_view_is_made(d, kind):
+    with d.transaction() as t:
+        for make in (d.sub, d.queue, d.stream, d.aio.sub, d.aio.queue, d.aio.stream, t.sub):
+            with pytest.raises(TypeError, match=r"type=.* is not supported"):
+                make("v/", type=kind)
+
+
+@pytest.mark.parametrize("value", [ANN, Role.ADMIN, Point(1), Order(itemCount=1)])
+def test_an_untyped_dict_suggests_a_type(d, value):
+    with pytest.raises(EncodingError, match="type="):
+        d["k"] = value
+    with pytest.raises(EncodingError) as refused:
+        d[value] = 1
+    assert "type=" not in str(refused.value)
+
+
+# -- views ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_view_inherits_the_type_unless_it_has_its_own(d):
+    users = d.sub("users/", type=User)
+    users.sub("old/")["ann"] = ANN
+    users.stream("log/").append(ANN)
+    users.queue("new/").put(ANN)
+    users.sub("roles/", type=Role)["ann"] = Role.ADMIN
+    assert users.sub("old/")["ann"] == asyncio.run(users.aio.sub("old/").get("ann")) == ANN
+    assert users.stream("log/").read()[0].value == ANN
+    assert users.transact(lambda t: t.sub("old/")["ann"]) == ANN
+    assert users.sub("old/", type=Any)["ann"] == {"name": "Ann", "role": "admin"}
+    assert d["users/roles/ann"] == "admin"
+
+
+def test_a_sum_must_fit_the_type(d):
+    stock = d.sub("stock/", type=Annotated[int, msgspec.Meta(ge=0)])
+    assert stock.increment("k", 2, ttl=600) == 2
+    assert stock.transact(lambda t: t.increment("k", -1)) == 1
+    for increment in (stock.increment, lambda *args: stock.transact(lambda t: t.increment(*args))):
+        with pytest.raises(EncodingError, match="key 'stock/k' does not fit"):
+            increment("k", -2)
+    assert d["stock/k"] == 1 and stock.ttl("k") is not None
+
+
+def test_a_number_is_converted_before_it_is_incremented(d):
+    prices = d.sub("prices/", type=Decimal)
+    d.update({"prices/a": "1.5", "prices/b": "1.5"})
+    with d.transaction() as t:
+        t.sub(prices).increment("a")
+        t.increment("count")
+    assert (prices["a"], prices.increment("b"), d["count"]) == (Decimal("2.5"), Decimal("2.5"), 1)
+
+
+def test_a_custom_codec_gets_plain_data(tmp_path):
+    class Json:
+        decode = staticmethod(json.loads)
+
+        def encode(self, value):
+            return json.dumps(value).encode()
+
+    with ReplicatedDict(tmp_path / "d", codec=Json(), options=QUICK, timeout=60.0) as d:
+        view = d.sub("v/", type=dict[int, tuple[User, Point]])
+        value = {1: (ANN, Point(1))}
+        view["k"] = value
+        assert d["v/k"] == {"1": [{"name": "Ann", "role": "admin"}, {"x": 1, "y": 0}]}
+        assert view.compare_and_set("k", value, value) and view.pop("k") == value
+
+
+def test_pydantic_is_optional():
+    program = """if True:
+        import dataclasses, sys, typing
+        from replidict.calls.typed.conversion import converter_for
+        import replidict
+
+        Point = typing.NamedTuple("Point", [("x", int)])
+        A, B = dataclasses.make_dataclass("A", [("a", Point)]), dataclasses.make_dataclass("B", [("b", int)])
+        print(converter_for(A).load(converter_for(A).dump(A(Point(1)))), "pydantic" in sys.modules)
+        sys.modules["pydantic"] = None
+        converter_for(A | B)
+    """
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.stdout == "A(a=Point(x=1)) False\n"
+    assert "TypeError: type=A | B is not supported" in done.stderr and "is not installed" in done.stderr
+
+
+# -- views of a transaction -------------------------------------------------------------------------------------------
+
+
+STEPS = st.tuples(st.sampled_from("uv"), st.sampled_from(sorted(CALLS)), st.sampled_from("abc"), st.integers(0, 9))
+
+
+@settings(max_examples=50, deadline=None)
+@given(steps=st.lists(STEPS, max_size=12))
+def test_views_of_a_transaction_behave_as_dicts(whole, steps):
+    whole.clear()
+    whole.update({"u/a": 1, "v/b": 2, 5: 0})
+    models = {"u": Model(a=1), "v": Model(b=2)}
+    with whole.sub("u/").transaction() as t:
+        views = {"u": t, "v": t.sub(whole.sub("v/", type=int))}
+        for name, *call in steps:
+            assert outcome(views[name], *call) == outcome(models[name], *call), call
+        expected = {5: 0} | {f"{name}/{key}": value for name in models for key, value in models[name].items()}
+        assert t.sub(whole) == expected
+    assert whole.snapshot() == expected
+
+
+def test_a_read_through_a_view_is_checked(d):
+    with pytest.raises(TransactionConflict) as conflict, d.transaction() as t:
+        assert "ann" not in t.sub("users/", type=User)
+        t.sub("users/", type=User)["bob"] = BOB
+        d["users/ann"] = 1
+    assert conflict.value.keys == ("users/ann",) and "users/bob" not in d
+
+
+def test_a_view_ends_with_its_transaction(d):
+    with d.transaction() as t:
+        users = t.sub("users/", type=User)
+    with pytest.raises(ReplidictError, match="has ended"):
+        users["ann"] = ANN
+
+
+def test_a_sub_dict_of_another_dict_is_refused(d, whole):
+    with d.transaction() as t, pytest.raises(ReplidictError, match="different dicts"):
+        t.sub(whole.sub("users/"))

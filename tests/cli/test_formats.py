@@ -1,0 +1,457 @@
+"""`import` reads a file correctly, or refuses it with the reason."""
+
+from __future__ import annotations
+
+import datetime as dt
+import io
+import json
+import math
+import pickle
+import time
+import tracemalloc
+from contextlib import closing
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+from dotenv import dotenv_values
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from replidict.cli.formats.detection import FORMATS, read_entries
+from replidict.cli.formats.exports import BEGIN, END, from_line, line_of
+from replidict.cli.formats.input_limits import long_ints
+from replidict.cli.formats.source import CHUNK, InvalidFile
+from replidict.cli.formats.tagged import to_tagged
+from replidict.cli.import_file import Checked
+from replidict.fsm.values.codec import decode, encode
+from replidict.messages import client_messages as msg
+from tests.support.values import keys, same, values
+
+LIMITS = msg.LimitsAnswer(1, 1000, 10_000)
+
+
+def read(data: bytes | str, name: str = "-", file_format: str | None = None) -> list[tuple[Any, Any, float | None]]:
+    """The keys, values and ttls that `import` would write, in order."""
+    file = io.BytesIO(data.encode() if isinstance(data, str) else data)
+    with closing(Checked()) as checked, long_ints():
+        for _ in checked.add(read_entries(file, LIMITS, name, file_format), "", LIMITS):
+            pass
+        found = [entry for batch in checked.batches() for entry in batch]
+    return [(decode(entry.key), decode(entry.value or b""), entry.ttl) for entry in found]
+
+
+def read_dict(*arguments):
+    return {key: value for key, value, _ in read(*arguments)}
+
+
+@given(values)
+def test_every_value_has_a_line(value: Any) -> None:
+    """Every value is written as one line of printable ASCII, and read back with the same types."""
+    line = json.dumps(to_tagged(value), allow_nan=False)
+    assert line.isascii() and line.isprintable()
+    assert same(from_line(line), value)
+
+
+def test_json_values_are_written_without_tags() -> None:
+    """Values that JSON has are written as plain JSON, for other programs. The others have a tag with their type."""
+    plain = {"text": "Grüße\n", "big": 2**70, "list": [1, -0.5, None, True], "$": {"a": {}}, "$date": 1}
+    assert to_tagged(plain) is not plain and to_tagged(plain) == plain
+    assert to_tagged((1, b"\xff")) == {"$tuple": [1, {"$bytes": "/w=="}]}
+    assert to_tagged({"$date": 1}) == {"$dict": [["$date", 1]]}
+
+
+ttls = st.none() | st.floats(0.001, 1e9)
+
+
+@pytest.mark.slow
+@given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
+def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
+    """Keys and values of all types come back, in the same order and with their ttl."""
+    lines = [line_of(msg.EncodedEntry(encode(key), encode(value), ttl)) for key, (value, ttl) in entries.items()]
+    found = read("\n".join([json.dumps(BEGIN), *lines, json.dumps(END)]).encode())
+    assert same(found, [(key, value, ttl) for key, (value, ttl) in entries.items()])
+
+
+SETTINGS = '{\n "title": "Grüße",\n "smtp": {"port": 25},\n "big": 9007199254740993\n}\n'
+CLEAN = [("title", "Grüße", None), ("smtp", {"port": 25}, None), ("big", 9007199254740993, None)]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        SETTINGS.encode(),
+        SETTINGS.encode("utf-8-sig"),
+        SETTINGS.encode("utf-16"),
+        SETTINGS.encode("utf-16-le"),
+        SETTINGS.replace("\n", "\r\n").encode("utf-16-be"),
+        SETTINGS.replace("\n", "\r").encode(),
+        SETTINGS.replace("3\n}", "3,\n}\n\n").replace("25}", "25, }").encode(),
+        '{"title": "Grüße", "smtp": {"port": 25}}\n\n{"big": 9007199254740993}'.encode(),
+        'title = "Grüße"\r\nsmtp.port = 25\r\nbig = 9007199254740993'.encode("utf-8-sig"),
+    ],
+)
+def test_settings_as_they_are_saved(data: bytes) -> None:
+    """A settings file has the same keys and values, however editors, shells and Windows save it."""
+    assert read(data) == CLEAN
+
+
+def test_many_objects_take_linear_time() -> None:
+    """A file with 100,000 objects, one on each line, is read in about a second, not in half a minute."""
+    data = b"".join(b'{"%d": 1}\n' % number for number in range(100_000))
+    began = time.thread_time()
+    assert [entry.line for entry in read_entries(io.BytesIO(data), LIMITS)] == [*range(1, 100_001)]
+    assert time.thread_time() - began < 10
+
+
+def test_values_that_json_has_no_name_for() -> None:
+    """NaN and infinity can be imported as Python writes them in JSON, and so can the dates and floats of TOML."""
+    assert same(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
+    assert read(b"a = inf\nb = 2026-12-24") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
+    assert read(b"a = 1_000.0e20\nb = 1e23") == [("a", 1e23, None), ("b", 1e23, None)]
+
+
+EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_export": "end"}\n'
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("", "it is empty"),
+        ('{"a": 1,\n"title": "Grüße"}'.encode("cp1252"), "line 2: .* is not UTF-8: save the file as UTF-8"),
+        (SETTINGS.encode("utf-16")[:-1], "save the file as UTF-8"),
+        (pickle.dumps({"a": 1}), "this is a pickle: save what is in it as JSON"),
+        ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "line 3: duplicate key 'c', first used on line 2"),
+        ('{"a": 1}\n{"b": 1}\n{"a": 2}', "line 3: duplicate key 'a', first used on line 1"),
+        ('{"a": 1,\n "b": 1e999}', "line 2: 1e999 can't be stored exactly as a float"),
+        ('{"a": 9007199254740993.0}', "line 1: 9007199254740993.0 can't be stored exactly as a float"),
+        ('{"a": 1e-400}', "line 1: 1e-400 can't be stored exactly as a float"),
+        ("a = 1\nb = 1e999", "line 2: 1e999 can't be stored exactly as a float"),
+        ('{"a": 1,\n "b" 2}', "line 2: Expecting ':' delimiter: '2}'"),
+        ('{"a": 1}\n[2]', "line 2: \\[2\\] is not a JSON object"),
+        ('{"a": ' + "[" * 100_000, "line 1: it is nested too deeply"),
+        ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't keep the part at .*: it is nested more than"),
+        ("a: 1\nb: 2", "this looks like YAML, .*line 1"),
+        ('[{"a": 1}]', "it is a JSON list"),
+        ('\n// settings\n{"a": 1}', "line 2: '// settings' is a comment"),
+        ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
+        (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
+        (
+            EXPORT % '{"key": 1, "value": 2}\n{"key": 1.0, "value": 2}',
+            "line 4: duplicate key 1.0, first used on line 3",
+        ),
+        (EXPORT % "[0]", "line 3: it is not a JSON object: '\\[0\\]'"),
+        ("\n".join(sorted((EXPORT % '{"key": "b", "value": 1}').splitlines())), "line 3: .* in another order"),
+        (EXPORT % '{"key": "b"}', "line 3: an entry must have a key and a value"),
+        (EXPORT % '{"key": "b", "value": 1, "ttl": 0}', "line 3: ttl must be a number of seconds above 0"),
+        (EXPORT % '{"key": "b", "value": {"$date": "soon"}}', "line 3: 'soon' is not a valid date"),
+        (EXPORT % '{"key": "b", "value": {"$time": 5}}', "line 3: 5 is not a valid time"),
+        (EXPORT % '{"key": "b", "value": {"$time": "10:00[No/Where]"}}', "line 3: .* not a valid time: .*No/Where"),
+        (EXPORT % '{"key": "b", "value": {"$colour": "red"}}', "line 3: unknown type \\$colour"),
+        (EXPORT % '{"key": [1], "value": 2}', "line 3: .*a key can't hold a list"),
+        (EXPORT % '{"key": "b', "line 3: it is cut off: "),
+        (EXPORT.replace(": ", ":\n") % "", "line 1: each entry of an export needs a line of its own"),
+        ((EXPORT % "").replace('t": 1', 't": 2'), "line 1: a later release wrote this export"),
+        (
+            '{"key": 1, "value": 2}\n{"key": 2, "value": 3}',
+            "line 2: .* put the line {.replidict_export.: 1} before them",
+        ),
+        (EXPORT.partition("%")[0], "line 2: the end of the export is missing"),
+        (EXPORT.partition("%")[0] + EXPORT % "", "line 3: the end of the export before this line is missing"),
+        (json.dumps(BEGIN) + "\n" + EXPORT % "", "line 2: the end of the export before this line is missing"),
+    ],
+)
+def test_an_invalid_file(text: str | bytes, why: str) -> None:
+    """A file that can't be read without guessing is refused, and the error names the line and the cause."""
+    with pytest.raises(InvalidFile, match=why):
+        read(text if isinstance(text, bytes) else text.encode())
+
+
+def test_keys_that_are_equal_only_by_chance() -> None:
+    """Different keys with the same hash are not duplicates."""
+    assert hash(-1) == hash(-2)
+    export = EXPORT % '{"key": -1, "value": 1}\n{"key": -2, "value": 2}'
+    assert [key for key, _, _ in read(export.encode())] == ["a", -1, -2]
+
+
+def test_exports_can_be_filtered_and_joined() -> None:
+    """Exports that were processed with `grep`, `jq` or `cat` can still be imported."""
+    other = (EXPORT % '{"key":"c","value":3}').replace('"a"', '"b"').replace(": ", ":")
+    assert [key for key, _, _ in read((EXPORT % "" + other).encode())] == ["a", "b", "c"]
+
+
+def test_a_long_string_takes_little_memory() -> None:
+    """Reading a settings file takes a few times its size, also if it consists of one string."""
+    text = json.dumps({"a": "\n" * 500_000}).encode()
+    tracemalloc.start()
+    try:
+        assert len(list(read_entries(io.BytesIO(text), LIMITS))) == 1
+        assert tracemalloc.get_traced_memory()[1] < 15 * len(text)
+    finally:
+        tracemalloc.stop()
+
+
+def test_lines_and_characters_that_span_chunks():
+    """It makes no difference where a chunk ends: within a character, or between CR and LF."""
+    export = (EXPORT % '{"key": "ü😀", "value": 2}').replace("\n", "\r\n").encode()
+    for offset in range(30, len(export) + 1):
+        padded = export.replace(b"\n", b"\n" + b" " * (CHUNK - offset), 1)
+        assert read_dict(padded) == {"a": 1, "ü😀": 2}
+
+
+def test_exports_with_byte_order_marks_can_be_joined():
+    assert read_dict((EXPORT % "").encode("utf-8-sig") + (EXPORT % "").replace('"a"', '"b"').encode("utf-8-sig")) == {
+        "a": 1,
+        "b": 1,
+    }
+
+
+@pytest.mark.parametrize(
+    "content", ['"$tuple": "abc"', '"$set": {"a": 1}', '"$dict": ["ab"]', '"$dict": [[1, 2], [1, 3]]']
+)
+def test_a_container_is_not_made_from_something_else(content):
+    with pytest.raises(InvalidFile, match=r"line 3: .* is not a valid"):
+        read(EXPORT % f'{{"key": "b", "value": {{{content}}}}}')
+
+
+# -- times -------------------------------------------------------------------------------------------------------------
+
+
+def read_time(text, tag="$datetime"):
+    return read_dict(EXPORT % json.dumps({"key": "at", "value": {tag: text}}))["at"]
+
+
+@pytest.mark.parametrize(
+    ("text", "local"),
+    [
+        ("2026-07-01T12:00:00Z", "2026-07-01T14:00:00+02:00"),
+        ("2026-07-01T12:00:00-00:00", "2026-07-01T14:00:00+02:00"),
+        ("2026-07-01T12:00:00", "2026-07-01T12:00:00+02:00"),
+        ("2026-10-25T02:30:00+02:00", "2026-10-25T02:30:00+02:00"),
+        ("2026-10-25T02:30:00+01:00", "2026-10-25T02:30:00+01:00"),
+    ],
+)
+def test_a_time_with_a_zone_keeps_its_instant(text, local):
+    """The offset counts, also in the hour that occurs twice."""
+    found = read_time(f"{text}[Europe/Berlin]")
+    assert found.isoformat() == local and found.tzinfo is ZoneInfo("Europe/Berlin")
+
+
+@pytest.mark.parametrize(("tag", "text"), [("$datetime", "2026-07-01T12:00:00+05:00"), ("$time", "12:00:00+05:00")])
+def test_an_offset_that_contradicts_the_zone(tag, text):
+    with pytest.raises(InvalidFile, match="its offset does not match Europe/Berlin"):
+        read_time(f"{text}[Europe/Berlin]", tag)
+
+
+def test_a_repeated_hour_is_exported_so_that_older_releases_read_it():
+    assert list(to_tagged(dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))) == ["$msgpack"]
+
+
+# -- .env files --------------------------------------------------------------------------------------------------------
+
+DOTENV = r"""
+# a comment
+PYTHON=3.10
+export PHONE=+4930123456
+DEBUG = true  # another one
+EMPTY=
+COLOR=#fff
+URL=postgres://app:pa$word@db/shop?a=b#c
+WINDOWS=C:\temp\new
+SINGLE='${HOME}\n # "x"'
+DOUBLE="a\n\"b\" \\ # c" # a comment
+KEY="-----BEGIN
+END-----"
+"""
+DOTENV_VALUES = {
+    "PYTHON": "3.10", "PHONE": "+4930123456", "DEBUG": "true", "EMPTY": "", "COLOR": "#fff",
+    "URL": "postgres://app:pa$word@db/shop?a=b#c", "WINDOWS": r"C:\temp\new", "SINGLE": r'${HOME}\n # "x"',
+    "DOUBLE": 'a\n"b" \\ # c', "KEY": "-----BEGIN\nEND-----",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "PROD.ENV", "-"])
+def test_a_dotenv_file(name):
+    """Every value is a string, the same as python-dotenv reads, however the file was saved."""
+    assert dotenv_values(stream=io.StringIO(DOTENV), interpolate=False) == DOTENV_VALUES
+    for data in (DOTENV, DOTENV.rstrip().encode("utf-8-sig"), DOTENV.replace("\n", "\r\n").encode("utf-16")):
+        assert read_dict(data, name) == DOTENV_VALUES
+
+
+@given(
+    st.dictionaries(st.from_regex(r"[A-Z_]+", fullmatch=True), st.text(st.characters(min_codepoint=1, codec="utf-8")))
+)
+def test_any_string_can_be_quoted_in_a_dotenv_file(entries):
+    escapes = str.maketrans({"\\": r"\\", '"': r"\"", "$": r"\$", "\r": r"\r"})
+    text = "".join(f'{key}="{value.translate(escapes)}"\n' for key, value in entries.items())
+    assert read_dict(f"# settings\n{text}", ".env") == entries
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ('A=1\nB="hunter2', "line 2: the value of 'B' has no closing quote"),
+        ("A='1\n2'\nB='hunter2's'", "line 3: the value of 'B' continues after its closing quote"),
+        ("A=1\nhunter2", "line 2: .* NAME=value"),
+        ("A=hunter2${HOME}", "line 1: the value of 'A' refers to a variable"),
+        ('A=1\nB="$A/hunter2"', "line 2: the value of 'B' refers to a variable"),
+        ("A=1\n\nA=hunter2", "line 3: duplicate key 'A', first used on line 1"),
+    ],
+)
+def test_an_invalid_dotenv_file(text, why):
+    """The error names the line, but not the value, which may be a secret."""
+    with pytest.raises(InvalidFile, match=why) as caught:
+        read(text, ".env")
+    assert "hunter2" not in str(caught.value)
+
+
+# -- which format ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "why"),
+    [
+        ("app.ini", "[app]\nversion = 2.10\n", "this is an INI file"),
+        ("app.ini", '[app]\npath = "C:\\temp"\n', "this is an INI file"),
+        ("app.properties", "app.port=25\n", "this is a properties file"),
+        ("app.properties", 'name="shop"\n', "this is a properties file"),
+        ("app.yaml", "name: shop\n", "this is YAML"),
+        ("admins.json", '["alice"]\n', "it is a JSON list"),
+        ("-", '[["alice"]]', "it is a JSON list"),
+        ("-", '["alice", "bob"]', "it is a JSON list"),
+        ("-", '["alice", "bo', "the JSON is cut off"),
+        ("-", 'NAME="shop"\nPYTHON=3.11\n', "line 2: .* pass --format toml or --format env"),
+        ("-", "phone=+4930123456\n", "line 1: .* pass --format toml or --format env"),
+        ("setup.cfg", "[app]\nversion = 2.10\n", "line 2: .* INI .* pass --format"),
+        ("-", "; settings\n[app]\nname = shop\n", "this looks like an INI file"),
+        ("-", "app.name=shop\n", "this looks like a properties file"),
+        ("-", "key,value\na,1\n", "this looks like CSV, which needs --key"),
+        ("-", '<?xml version="1.0"?>\n<a/>', "this looks like XML"),
+        ("-", '{"action": "get", "node": {"key": "/a", "value": "1"}}', "etcd's v2 API"),
+        ("-", '{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {}, "data": {"a": "1"}}', "Kubernetes"),
+        ("-", '{"Parameters": [{"Name": "a", "Value": "1"}]}', "AWS Parameter Store"),
+    ],
+)
+def test_another_format_is_refused_by_name(name, text, why):
+    with pytest.raises(InvalidFile, match=why):
+        read(text, name)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("app.toml", "PYTHON=3.10", {"PYTHON": 3.1}),
+        (".env.toml", '["alice"]', {"alice": {}}),
+        ("env.conf", "port=25\nratio=1.0", {"port": 25, "ratio": 1.0}),
+        ("-", '[app]\nname = "shop"\nratio = 0.50', {"app": {"name": "shop", "ratio": 0.5}}),
+        ("-", "PORT = 25\nsmtp.tls = true", {"PORT": 25, "smtp": {"tls": True}}),
+        ("-", 'NAME="shop"\n[smtp]\nport=25', {"NAME": "shop", "smtp": {"port": 25}}),
+        ("-", '[[user]]\nname="ann"', {"user": [{"name": "ann"}]}),
+        ("-", 'a = """\n' + "a." * 100 + '\n"""  # ' + "a." * 100, {"a": "a." * 100 + "\n"}),
+        ("app.ini", '# mail\n[smtp]\nhost = "mail"\nport = 25\n', {"smtp": {"host": "mail", "port": 25}}),
+        ("app.env", '{"port": 25}', {"port": 25}),
+        ("-", '{"header": {"title": "Shop"}, "count": 1}', {"header": {"title": "Shop"}, "count": 1}),
+    ],
+)
+def test_toml_and_json_under_any_name(name, text, expected):
+    """A file that is not ambiguous needs neither the right suffix nor `--format`."""
+    assert same(read_dict(text, name), expected)
+
+
+# -- etcd and Consul ---------------------------------------------------------------------------------------------------
+
+ETCD = (
+    '{"header":{"cluster_id":1705645201496520636,"member_id":14981889798523869424,"revision":6,"raft_term":2},"kvs":['
+    '{"key":"YXBwL2FsaXZl","create_revision":6,"mod_revision":6,"version":1,"value":"eWVz","lease":6408801153760706313}'
+    ',{"key":"YXBwL2Jsb2I=","create_revision":5,"mod_revision":5,"version":1,"value":"/wA="},'
+    '{"key":"YXBwL2VtcHR5","create_revision":4,"mod_revision":4,"version":1},'
+    '{"key":"YXBwL25hbWU=","create_revision":2,"mod_revision":2,"version":1,"value":"R3LDvMOfZQ=="},'
+    '{"key":"YXBwL3B5dGhvbg==","create_revision":3,"mod_revision":3,"version":1,"value":"My4xMA=="}],"count":5}\n'
+)
+"""The output of `etcdctl get --prefix app/ --write-out json`, version 3.4.23."""
+
+CONSUL = '[{"key": "app/", "flags": 0, "value": ""}, {"key": "app/python", "flags": 42, "value": "My4xMA=="}]'
+
+
+def test_an_export_of_etcd(capsys):
+    """Keys and values are decoded. etcd's HTTP gateway writes the same, with numbers as strings."""
+    expected = {"app/alive": "yes", "app/blob": b"\xff\0", "app/empty": "", "app/name": "Grüße", "app/python": "3.10"}
+    assert read_dict(ETCD) == expected
+    assert "1 key will not expire" in capsys.readouterr().err
+    assert read_dict(json.dumps(json.loads(ETCD, parse_int=str), indent=2, sort_keys=True)) == expected
+    assert read_dict(ETCD.partition(',"kvs"')[0] + "}") == {}
+    assert list(read_dict(ETCD, "-", "json")) == ["header", "kvs", "count"]
+
+
+def test_an_export_of_consul(capsys):
+    """Values are decoded. Consul's HTTP API writes the same with capitals, and null for an empty value."""
+    assert read_dict(CONSUL) == {"app/": "", "app/python": "3.10"}
+    assert "flags are not imported, and are set on 1 key" in capsys.readouterr().err
+    assert read_dict('[{"LockIndex": 0, "Key": "a", "Flags": 0, "Value": null}]') == {"a": ""}
+    assert read_dict("[]", "-", "consul") == {}
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        (ETCD.replace('"count":5', '"more":true,"count":9'), "incomplete: it has only 5 keys"),
+        (ETCD.partition(',"kvs"')[0] + ',"count":5}', "incomplete: it has only 0 keys"),
+        (ETCD.replace('"value"', '"omitted"'), "without --keys-only"),
+        (ETCD.replace("eWVz", "yes!"), r"not what `etcdctl get .* writes: .*kvs\[0\]"),
+        (CONSUL.replace("My4xMA==", "3.10"), r"not what `consul kv export` writes: .*\[1\]"),
+        (CONSUL.replace("app/python", "app/"), "^duplicate key 'app/'$"),
+    ],
+)
+def test_an_invalid_export_of_another_store(text, why):
+    with pytest.raises(InvalidFile, match=why):
+        read(text)
+
+
+# -- damaged files -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("text", [EXPORT % '{"key": "ü", "value": {"$tuple": [1]}}', SETTINGS, ETCD, CONSUL])
+def test_json_that_is_cut_off_anywhere_is_refused(text):
+    data = text.rstrip().encode()
+    for length in range(len(data)):
+        with pytest.raises(InvalidFile):
+            read(data[:length])
+
+
+SAMPLES = [
+    EXPORT % '{"key": {"$tuple": [1]}, "value": {"$datetime": "2026-07-01T12:00:00Z[UTC]"}, "ttl": 1.5}',
+    'a = 1.5\n[b."c"]\nd = [2026-12-24, {e = """f"""}]\n',
+    *(SETTINGS, DOTENV, ETCD, CONSUL),
+]
+FRAGMENTS = [
+    *"\"'\\[]{},:=#.$\n\0\x1b\x9b\u202e", "\x1b]0;title\x07", r"\u001b[2J", r"\ud800", "null", "e99999999999999999999",
+    "9" * 5000, "[" * 5000, "a." * 5000, "",
+]  # fmt: skip
+
+
+@pytest.mark.slow
+@settings(max_examples=400)
+@given(
+    st.sampled_from(SAMPLES),
+    st.lists(st.tuples(st.floats(0, 1), st.integers(0, 8), st.sampled_from(FRAGMENTS)), min_size=1, max_size=3),
+    st.sampled_from(["-", "a.env", "a.toml", "a.ini"]),
+    st.none() | st.sampled_from(FORMATS),
+)
+def test_a_damaged_file_is_read_or_refused(text, edits, name, file_format):
+    """Whatever is wrong with a file, the only error is `InvalidFile`, and its message is one short, printable line."""
+    for where, removed, fragment in edits:
+        at = int(where * len(text))
+        text = text[:at] + fragment + text[at + removed :]
+    message = ""
+    try:
+        read(text, name, file_format)
+    except InvalidFile as error:
+        message = str(error)
+    assert message.isprintable() and len(message) < 600
+
+
+@pytest.mark.parametrize("value", [r'{"$\u001b]0;title\u0007": 1}', r'{"$datetime": "2026-01-01[\u001b[2J]"}'])
+def test_no_terminal_escape_gets_into_an_error(value):
+    with pytest.raises(InvalidFile) as caught:
+        read(EXPORT % f'{{"key": "b", "value": {value}}}')
+    assert str(caught.value).isprintable()

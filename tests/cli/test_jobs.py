@@ -1,0 +1,130 @@
+"""The command `jobs`, and jobs in an export."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from datetime import timedelta, timezone
+from types import SimpleNamespace
+
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.cli.formats.exports import BEGIN, END
+from tests.support.clusters import cluster
+from tests.support.command import out, run
+
+
+@pytest.fixture
+def node(tmp_path):
+    """A node whose queue has a failed, a plain and a delayed job."""
+    with cluster(tmp_path / "node", 1, timeout=30) as (found,):
+        jobs = found.queue("q/")
+        jobs.put("bad", unique="u"), jobs.put("plain"), jobs.put({"to": "ann"}, priority=-2, delay=86_400, unique="v")
+        jobs.get().fail("two\nlines\x1b[31m")
+        yield found
+
+
+def test_jobs_are_listed_retried_and_cancelled(node):
+    """An error stays on its line, and can't control the terminal. A job that is not there is a failure."""
+    lines = out(node, "jobs", "q/").splitlines()
+    assert [line.split()[:2] for line in lines[1:]] == [["1", "failed"], ["2", "waiting"], ["3", "delayed"]]
+    assert all(line.isprintable() for line in lines)
+    listed = json.loads(out(node, "jobs", "q/", "--state", "failed", "--json"))
+    assert listed == {"jobs": [node.queue("q/").scan("failed")[0]._asdict()]}
+    assert out(node, "jobs", "q/", "--retry", "1") == "job 1 of 'q/' is waiting again\n"
+    assert json.loads(out(node, "jobs", "q/", "--cancel", "3", "--json")) == {"done": True}
+    assert node.queue("q/").counts() == (2, 0, 0, 0)
+    for option, number in (("--retry", "1"), ("--cancel", "3")):
+        refused = run(node, "jobs", "q/", option, number)
+        assert refused.exit_code == 1 and f"job {number}" in refused.stderr
+    assert run(node, "jobs", "q/", "--retry", "1", "--cancel", "2").exit_code == 2
+    assert run(node, "jobs", "q").stderr == "Hint: there is no queue 'q'. The queues are 'q/'.\n"
+    assert run(node, "jobs", "q/", "--state", "running").stderr == ""
+    node.stream("s/").append(1)
+    assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
+
+
+def test_without_a_prefix_the_queues_are_listed(node):
+    """The options that concern jobs are refused."""
+    assert out(node, "jobs").splitlines()[1].split() == ["q/", "1", "1", "0", "1"]
+    counts = {"prefix": "q/", "waiting": 1, "delayed": 1, "running": 0, "failed": 1}
+    assert json.loads(out(node, "jobs", "--json")) == {"queues": [counts]}
+    assert run(node, "jobs", "--cancel", "0").exit_code == 2
+
+
+def test_times_are_shown_in_the_zone_of_their_schedule(node):
+    """The zone may have a name, or be an offset."""
+    for zone in ("Asia/Tokyo", timezone(timedelta(hours=9))):
+        node.queue("q/").schedule("digest", 1, cron="0 3 * * *", timezone=zone).close()
+        assert out(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
+
+
+def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
+    """A schedule's record is not a job, here or after an import. Its name can't control the terminal."""
+    name = "two\nlines\x1b[31m"
+    jobs = node.queue("q/")
+    jobs.schedule(name, "job", every=9_000_000_000).close()
+    node["q/.schedules/not a record"] = "text"
+    expected = [{"name": name, "when": "every 9000000000 s", "last": None, "next": "2255-03-14T16:00:00+00:00"}]
+    lines = out(node, "jobs", "q/").splitlines()
+    assert lines[-2].split() == ["SCHEDULE", "WHEN", "LAST", "NEXT"] and lines[-1].endswith(expected[0]["next"])
+    assert all(line.isprintable() for line in lines)
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        out(other, "import", "-", given=run(node, "export").stdout_bytes)
+        for each in (node, other):
+            listed = json.loads(out(each, "jobs", "q/", "--json"))
+            assert (len(listed["jobs"]), listed["schedules"]) == (3, expected)
+
+
+@pytest.mark.parametrize(
+    ("codec", "when"),
+    [
+        (SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads), "every 60 s"),
+        (SimpleNamespace(encode=pickle.dumps, decode=pickle.loads), None),
+    ],
+    ids=["JSON", "pickle"],
+)
+def test_schedules_and_a_custom_codec(tmp_path, codec, when):
+    """A node without the codec shows at least the name. A value that the node can't decode hides no other record."""
+
+    def listed(node):
+        assert out(node, "jobs", "q/").splitlines()[-1].startswith("tick")
+        return [(each["name"], each["when"]) for each in json.loads(out(node, "jobs", "q/", "--json"))["schedules"]]
+
+    with cluster(tmp_path, 1, codec=codec, timeout=30) as (node,):
+        node.queue("q/").schedule("tick", 1, every=60).close()
+        with ReplicatedDict.connect(node.status().address, timeout=30) as plain:
+            plain["q/.schedules/bad"] = 1
+        assert listed(node) == [("tick", "every 60 s")]
+    with cluster(tmp_path / "plain", 1, timeout=30) as (node,):
+        with ReplicatedDict.connect(node.status().address, codec=codec, timeout=30) as program:
+            program.queue("q/").schedule("tick", 1, every=60).close()
+        assert listed(node) == [("tick", when)]
+
+
+def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
+    """Only a running job changes: it waits again. Importing twice is the same as importing once."""
+    jobs = node.queue("q/")
+    jobs.put("running", priority=-1)
+    with jobs.get():
+        exported = run(node, "export").stdout_bytes
+        expected = jobs.scan()
+    expected[3] = expected[3]._replace(state="waiting")
+    lines = [json.loads(line) for line in exported.splitlines()]
+    assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        for _ in range(2):
+            out(other, "import", "-", "--prefix", "x/", given=exported)
+            assert other.queue("x/q/").scan() == expected
+        assert [other.queue("x/q/").put(0, unique=name) for name in "vu"] == [3, 5]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"key": "k"}, *({"job": job} for job in ([], {"state": "done"}, {"delay": -1}, {"error": "\udc80"}))]
+)
+def test_an_invalid_job_is_refused_with_its_line(node, wrong):
+    """Nothing is imported."""
+    entry = {"key": "r/0000000000000001", "value": 1, "job": {"priority": 1}} | wrong
+    refused = run(node, "import", "-", given="\n".join(map(json.dumps, (BEGIN, entry, END))).encode())
+    assert refused.exit_code == 1 and "line 2" in refused.stderr and len(node) == 3

@@ -1,0 +1,230 @@
+"""`--node` with a directory, or with the URL of an adapter."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from replidict import Options, ReplicatedDict
+from replidict.cli.local_node import LocalNode
+from replidict.node.lifecycle import opening
+from replidict.storage import last_run
+from replidict.storage.directory import Directory, InUseError, level_of
+from tests.support.clusters import free_addresses
+from tests.support.command import out, run
+from tests.support.wire import SECRET
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The directory of a dict that nobody has open."""
+    with ReplicatedDict(tmp_path / "d", options=Options(max_feature_level=6)) as d:
+        d["k"] = "v"
+    return tmp_path / "d"
+
+
+def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
+    """They accept the node's options, and ignore the adapter's settings in the URL."""
+    url = f"replidict://{tmp_path}/d?prefix=shop/&max_bytes=1MiB"
+    with ReplicatedDict(tmp_path / "d", share=True, options=Options(durability="process")) as d:
+        d.queue("mail/").put("welcome")
+        out(url, "set", "k", "v")
+        assert d.get("k", linearizable=True) == "v"
+        assert "welcome" in out(url, "jobs", "mail/")
+        assert "10.0 MiB" in out(url, "quota", "set", "mail/", "10MiB")
+        assert "2 keys" in out(url, "backup", tmp_path / "backup")
+        assert json.loads(out(url, "clients", "--json"))["clients"][0]["writes"] == 1
+        reverted = run(url, "revert", url, "--at", "1")
+        assert "1 deleted" in reverted.stdout and "REPLIDICT_NODE" not in reverted.stderr
+    assert "runs with" not in caplog.text
+
+
+def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
+    """It keeps its feature level, so that a rollback stays possible."""
+    monkeypatch.chdir(stopped.parent)
+    out("d", "set", "k", "new")
+    assert level_of(stopped) == 6
+    with ReplicatedDict(stopped) as d:
+        assert d["k"] == "new"
+
+
+def test_a_program_replaces_the_node_of_a_command(stopped):
+    """The program's options then apply. A command keeps its lock, and its watch continues."""
+    words = [sys.executable, "-m", "replidict", "watch", "--after", "1", "--node", stopped, "--timeout", "1m"]
+    with (
+        LocalNode(str(stopped), {}).open(60) as of_command,
+        of_command.lock("report", ttl=60),
+        subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as watch,
+    ):
+        try:
+            of_command["k"] = "before"
+            assert watch.stdout.readline() == "2 set k before\n"
+            with ReplicatedDict(stopped, share=True, options=Options(max_value_bytes=100), timeout=60) as d:
+                d["k"] = "after"
+                assert watch.stdout.readline() == "3 set k after\n"
+                assert "max_value_bytes=100" in run(str(stopped), "set", "k", "x" * 200).stderr
+        finally:
+            watch.kill()
+
+
+def test_a_program_without_share_replaces_it_too(stopped):
+    """A command must never keep the directory's program from starting. A second program is still refused."""
+    with LocalNode(str(stopped), {}).open(60) as of_command:
+        of_command["k"] = "before"
+        with ReplicatedDict(stopped) as d:
+            assert d["k"] == "before"
+            with pytest.raises(InUseError):
+                ReplicatedDict(stopped)
+
+
+def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, monkeypatch):
+    """Such a node is still loading the dict, or is about to stop."""
+    loading = Directory(stopped)
+    loading.lock.set_provisional(True)
+    asked = []
+
+    def ask(*_):
+        asked.append(True)
+        if len(asked) == 3:
+            loading.close()
+        return b"", []
+
+    monkeypatch.setattr(opening, "_ask", ask)
+    opening.locked(stopped).close()
+
+
+def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
+    """They outlast a reboot. A URL overrides them, but only for its own command."""
+    path = tmp_path / "d"
+    monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", lambda: None)
+    with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:
+        d["k"] = "v"
+    out(f"replidict://{path}?max_dict_bytes=10MB", "set", "large", given=b"x" * (9 << 19))
+    assert "is full" in run(str(path), "set", "more", "x" * 1000).stderr
+    assert not list(path.glob("snapshots/*")) + list(path.glob("history/*"))
+
+
+def test_the_size_limit_of_an_earlier_release_is_kept(tmp_path):
+    """Such a release has recorded it only in the database."""
+    with ReplicatedDict(tmp_path, options=Options(max_dict_bytes=100_000)) as d:
+        d["k"] = "v"
+    (tmp_path / last_run.NAME).unlink()
+    assert "is full" in run(str(tmp_path), "set", "large", "x" * 200_000).stderr
+
+
+class _Reversed:
+    def encode(self, value):
+        return value.encode()[::-1]
+
+    def decode(self, data):
+        return data[::-1].decode()
+
+
+def test_a_program_converts_the_values_of_its_codec(tmp_path):
+    """The node process doesn't have that codec."""
+    with ReplicatedDict(tmp_path / "d", share=True, codec=_Reversed()) as d:
+        d["k"] = "value"
+        assert out(str(tmp_path / "d"), "get", "k").strip() == "value"
+
+
+@pytest.mark.parametrize("share", [True, False])
+def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
+    """Only a shared one needs no credentials. Those of a URL beat the environment, and a token keeps its limits."""
+    (address,) = free_addresses(1)
+    path = str(tmp_path / "d")
+    secret = tmp_path / "secret"
+    secret.write_text(SECRET)
+    with ReplicatedDict(path, address=address, secret=SECRET, share=share) as d:
+        token = d.create_token("reader", read=[""])
+        assert run(path, "keys").exit_code == (0 if share else 7)
+        assert "may not write" in run(path, "set", "k", "v", REPLIDICT_TOKEN=token).stderr
+        for url in (f"replidict://{path}?address={address}", f"replidict://?connect={address}"):
+            out(f"{url}&secret_file={secret}", "set", "k", "v", REPLIDICT_TOKEN=token)
+    assert run(path, "keys").exit_code == 6
+    with ReplicatedDict(tmp_path / "other", address=address):
+        assert "another one has its address" in run(path, "set", "k", "v").stderr
+
+
+@pytest.mark.parametrize("form", ["{}", "{}/missing", "replidict://{}/missing"])
+def test_no_dict_is_created(tmp_path, form):
+    """A typo must not look like an empty dict."""
+    for command in ("keys", "usage"):
+        done = run(form.format(tmp_path), command)
+        assert done.exit_code == 6 and "there is no dict in" in done.stderr
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
+    """It may not be shared. Or it belongs to another user, who could not use the files that a command would add."""
+    with ReplicatedDict(stopped):
+        done = run(str(stopped), "keys", "--timeout", "100ms")
+        assert done.exit_code == 6 and "give share=True there" in done.stderr
+        done = run(str(stopped), "watch", "--timeout", "100ms")
+        assert done.exit_code == 6 and "a program has opened" in done.stderr and "share=True" in done.stderr
+    monkeypatch.setattr("replidict.cli.local_node.user_id", lambda: -1)
+    done = run(str(stopped), "keys")
+    assert done.exit_code == 7 and "sudo -u" in done.stderr
+
+
+def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
+    """All dicts without an address have the same cluster id. The messages name the target, not the source."""
+    with ReplicatedDict(tmp_path / "shop", share=True) as shop:
+        shop["order"] = "paid"
+        done = run(str(stopped), "revert", stopped, "--at", "1", "--node", tmp_path / "shop")
+        assert shop.get("order", linearizable=True) == "paid"
+    assert done.exit_code == 1 and f"another cluster than the node {tmp_path / 'shop'}," in done.stderr
+    assert f"through {tmp_path / 'shop'}\n" in done.stderr
+
+
+@pytest.mark.parametrize("url", ["replidict:d", "replidict:./d?prefix=shop/"])
+def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
+    """The adapters accept these, too."""
+    monkeypatch.chdir(stopped.parent)
+    assert out(url, "get", "k").strip() == "v"
+
+
+@pytest.mark.filterwarnings("default:.*replidict's URL")
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "?tokenfile=t",
+        "?TOKEN=t",
+        "?secretfile=s",
+        "?prefix=#&token_file=t",
+        "&token=t",
+        "?archive=backups?token=t",
+        "?archive=file:///backups?token=t",
+        "?archive=FILE:///backups?token=t",
+        "?archive=s3:bucket?token=t",
+        "?archive=s3://bucket/dict;token=t",
+        "?archive=s3://bucket/dict/token_file=t",
+        "?archive=s3://bucket/dict?token=rdt_t",
+    ],
+)
+def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
+    """It would have all rights."""
+    done = run(f"replidict://{tmp_path}{rest}", "keys")
+    assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
+def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
+    """That token is the archive's own."""
+    assert out(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
+
+
+@pytest.mark.filterwarnings("default:.*replidict's URL")
+def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
+    """That includes an option that is repeated."""
+    done = run(f"replidict://{tmp_path}?max_dict_byte=1MB#", "keys", "--limit", "1", "--limit", "2")
+    warned = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
+    for line, why in zip(warned, ["--limit is given 2 times", "from # on", "perhaps for max_dict_bytes="], strict=True):
+        assert why in line
+
+
+@pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])
+def test_an_error_does_not_repeat_the_credentials_in_a_url(form):
+    """It may end up in a log."""
+    done = run(form.format("hunter2hunter2"), "keys")
+    assert done.exit_code and "hunter2" not in done.stderr

@@ -1,0 +1,430 @@
+"""`replidict lock`, as a real process that runs real commands."""
+
+from __future__ import annotations
+
+import os
+import py_compile
+import random
+import select
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import psutil
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.cli import lock as lock_module
+from replidict.cli.lock import LEFTOVER_SECONDS
+from replidict.runtime.threads import clock
+from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
+from tests.support.command import run
+from tests.support.internals import copy_of
+from tests.support.platforms import needs_linux
+from tests.support.processes import processes, start_all, state_of
+from tests.support.serving import COMMAND, environment
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")]
+
+FAMILY = """sleep 600 & child=$!
+    step=$(timeout 600 sh -c 'sleep 600 > /dev/null & echo $!')
+    daemon=$(setsid sh -c 'sleep 600 > /dev/null & echo $!')
+    echo $$ $child $step $daemon; wait"""
+"""A script that prints the ids of itself, its child, an orphan in another process group, and a daemon."""
+if sys.platform != "linux":
+    FAMILY = "sleep 600 & echo $$ $!; wait"  # processes outside the group can't be found there
+
+
+@pytest.fixture
+def d(tmp_path):
+    with ReplicatedDict(tmp_path / "d", address=free_addresses(1)[0], options=QUICK, timeout=60) as opened:
+        assert opened.wait_ready(60)
+        yield opened
+
+
+@pytest.fixture
+def start():
+    """A function that starts `replidict lock job` with a shell script. Its processes are killed after the test."""
+    with ExitStack() as stack:
+
+        def start(node, script, *options, **how):
+            address = node if isinstance(node, str) else node.status().address
+            command = ["sh", "-c", script] if isinstance(script, str) else script
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+            process = subprocess.Popen(
+                [COMMAND, "lock", "job", "--node", address, *options, "--", *command],
+                env=environment({}), text=True, process_group=0, **pipes | how,
+            )  # fmt: skip
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def wait_until_gone(pids):
+    assert pids
+    wait_until(lambda: all(state_of(int(pid)) == "zombie" for pid in pids), "the command's processes have ended", 30)
+
+
+def test_streams_token_and_status(d, start):
+    """The command has the lock, its token, and the streams and descriptors of `replidict`, which exits with its status.
+    Processes that it leaves behind are ended before the lock is released."""
+    reading, writing = os.pipe()
+    script = f"""trap '' TERM; sleep 600 & echo $! $REPLIDICT_LOCK_TOKEN; cat; echo err >&2; echo 3 >/dev/fd/{writing}
+        exit 42"""
+    with open(reading) as third:
+        process = start(d, script, pass_fds=[writing])
+        os.close(writing)
+        child, token = process.stdout.readline().split()
+        assert [(each.name, each.token, each.info) for each in d.locks()] == [("job", int(token), "sh")]
+        assert process.communicate("in", 60) == ("in", "err\n") and third.read() == "3\n"
+    assert process.returncode == 42 and not d.locks()
+    wait_until_gone([child])
+
+
+def test_no_key_is_copied(d):
+    with lock_module.connect_without_copy([d.status().address], 60, {}) as connected:
+        assert copy_of(connected).prefixes == ()
+
+
+def test_a_lock_that_somebody_else_holds(d, start):
+    """Without the lock, the command is not run and the status is 75. A waiter that is terminated leaves the queue."""
+    with d.lock("job", info="by hand"):
+        for options in (["--no-wait"], ["--wait", "0.01"]):
+            done = run(d, "lock", "job", *options, "--", "false")
+            assert done.exit_code == 75 and "by hand" in done.stderr
+        leaving = start(d, "echo ran", "--ttl", "600")
+        staying = start(d, "echo ran")
+        wait_until(lambda: d.locks()[0].waiters == 2, "both wait")
+        leaving.terminate()
+        assert (leaving.wait(60), leaving.stdout.read(), d.locks()[0].waiters) == (143, "", 1)
+    assert (staying.wait(60), staying.stdout.read()) == (0, "ran\n")
+
+
+def test_other_failures_have_other_statuses(d, tmp_path):
+    """A cluster that can't be reached, a command that can't be run and a wrong command line never look like 75."""
+    quickly = ["lock", "job", "--no-wait", "--timeout", "0.3", "--", "true"]
+    assert run(free_addresses(1)[0], *quickly).exit_code == 6
+    with without_a_quorum(tmp_path) as alone:
+        assert run(alone, *quickly).exit_code == 6
+    assert run(d, "lock", "job", "--", tmp_path / "absent").exit_code == 127
+    assert run(d, "lock", "job", "--", tmp_path).exit_code == 126
+    assert not d.locks()
+    for wrong in (["job"], ["", "true"], ["job", "--no-wait", "--wait", "1", "true"], ["job", "--ttl", "inf", "true"]):
+        assert run(d, "lock", *wrong).exit_code == 2
+    assert "write -- before" in run(d, "lock", "job", "ls", "-l").stderr
+
+
+def test_signals_are_passed_on(d, start):
+    """The command gets the signals of `replidict`. If one kills it, the status is 128 plus the signal's number."""
+    names = ["HUP", "INT", "QUIT", "USR1", "USR2"]
+    program = f"""if True:
+        import os, signal
+        numbers = [signal.Signals["SIG" + name] for name in {names}]
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        print("ready", flush=True)
+        while True:
+            print(signal.Signals(signal.sigwait(numbers)).name, flush=True)"""
+    process = start(d, [sys.executable, "-c", program], preexec_fn=default_signals)
+    assert process.stdout.readline() == "ready\n"
+    for name in names:
+        process.send_signal(signal.Signals[f"SIG{name}"])
+        assert process.stdout.readline() == f"SIG{name}\n"
+    process.terminate()
+    assert process.wait(60) == 143 and not d.locks()
+
+
+def default_signals():
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # they are ignored if the tests run in the background
+        signal.signal(number, signal.SIG_DFL)
+
+
+@needs_linux("the program `timeout`")
+def test_the_group_dies_with_replidict(d, start):
+    """After `kill -9`, the command and its children are killed long before the lock expires, also under `timeout`."""
+    process = start(d, ["timeout", "600", "sh", "-c", f"trap '' TERM HUP; {FAMILY}"], "--ttl", "600")
+    pids = process.stdout.readline().split()
+    os.killpg(process.pid, signal.SIGKILL)
+    wait_until_gone(pids)
+
+
+def test_a_step_may_clean_up_after_sigterm(d, start):
+    """SIGTERM ends the script at once. Its step gets no second signal, and keeps the lock for as long as it needs."""
+    step = f"""if True:
+        import signal, subprocess
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        print("ready", flush=True)
+        signal.sigwait([signal.SIGTERM])
+        print(subprocess.call(["sleep", "{1.5 * LEFTOVER_SECONDS}"]), signal.sigpending(), flush=True)"""
+    process = start(d, ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", step])
+    assert process.stdout.readline() == "ready\n"
+    process.terminate()
+    assert (process.wait(60), process.stdout.read()) == (143, "0 set()\n")
+
+
+def test_a_step_that_ignores_sigterm_is_killed_in_the_end(d, monkeypatch):
+    """Otherwise, a job under `timeout` would keep the lock for ever."""
+    monkeypatch.setattr("replidict.cli.lock.CLEAN_UP_SECONDS", 0.1)
+    script = f"(trap '' TERM; kill {os.getpid()}; exec sleep 600) & wait"
+    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 143
+    assert not d.locks()
+
+
+@pytest.mark.parametrize(("target", "status"), [("command", 130), ("replidict", -signal.SIGINT)])
+def test_only_an_interrupted_replidict_dies_of_sigint(d, start, target, status):
+    """If SIGINT was for the command alone, the caller goes on. Bash would stop if this happened in `$(...)`."""
+    process = start(d, ["sh", "-c", "echo $$; exec sleep 600"])
+    command = int(process.stdout.readline())
+    os.kill(command if target == "command" else process.pid, signal.SIGINT)
+    assert process.wait(60) == status
+
+
+def parent_of(pid):
+    return psutil.Process(int(pid)).ppid()
+
+
+@pytest.mark.parametrize("victim", ["replidict", "watchdog", "command"])
+@needs_linux("a subreaper")
+def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
+    """Whichever of the three processes is ended from outside, all descendants have ended before the next holder."""
+    process = start(d, FAMILY, "--ttl", "600")
+    pids = process.stdout.readline().split()
+    pid, number, status = {
+        "replidict": (process.pid, signal.SIGTERM, 143),
+        "watchdog": (parent_of(pids[0]), signal.SIGKILL, 76),
+        "command": (int(pids[0]), signal.SIGKILL, 137),
+    }[victim]
+    os.kill(pid, number)
+    with d.lock("job"):
+        assert [state_of(int(pid)) for pid in pids] == ["zombie"] * 4
+    assert process.wait(60) == status
+
+
+@needs_linux("F_SETSIG")
+def test_replidict_and_its_watchdog_are_killed_together(d, start):
+    """The kernel then kills the command's process group."""
+    process = start(d, "sleep 600 & echo $$ $!; wait", "--ttl", "600")
+    pids = process.stdout.readline().split()
+    process.send_signal(signal.SIGSTOP)
+    wait_until(lambda: state_of(process.pid) == "stopped", "it is stopped")
+    os.kill(parent_of(pids[0]), signal.SIGKILL)
+    process.kill()
+    wait_until_gone(pids)
+
+
+@needs_linux("a subreaper")
+def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
+    """So does a child that `replidict` has inherited, which is none of the command's."""
+    with subprocess.Popen(["sleep", "600"]) as stranger:
+        try:
+            assert run(d, "lock", "job", "--", "sh", "-c", "kill -9 $PPID; sleep 600").exit_code == 76
+            assert stranger.poll() is None
+        finally:
+            stranger.kill()
+    process = start(d, FAMILY.removesuffix("wait"))
+    *others, daemon = process.stdout.readline().split()
+    assert process.wait(60) == 0 and state_of(int(daemon)) != "zombie"
+    os.kill(int(daemon), signal.SIGKILL)
+    assert [state_of(int(pid)) for pid in others] == ["zombie"] * 3
+
+
+@needs_linux("the program `setsid`")
+def test_a_daemon_that_is_still_starting(d, tmp_path, monkeypatch):
+    """The last line of a script starts a daemon, which gets its own session only after the script has ended."""
+    monkeypatch.setattr("replidict.cli.lock.LEFTOVER_SECONDS", 60.0)
+    script = f"(while kill -0 $$; do sleep 0.05; done; sleep 0.2; exec setsid touch {tmp_path}/started) 2> /dev/null &"
+    assert run(d, "lock", "job", "--", "sh", "-c", script).exit_code == 0
+    wait_until((tmp_path / "started").exists, "the daemon runs")
+
+
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
+@needs_linux("a process's signals and first environment in /proc")
+def test_the_command_inherits_what_the_caller_gave(d, locale):
+    """Its environment, ignored and blocked signals and descriptors are the same as without the lock."""
+
+    def prepare():
+        for number in (signal.SIGHUP, signal.SIGINT, signal.SIGCHLD):
+            signal.signal(number, signal.SIG_IGN if locale else signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR1])
+        os.close(0)
+
+    def output(*command):
+        given = {"PATH": os.defpath, "ODD": "caf\udce9"} | locale
+        lines = subprocess.check_output(command, env=given, preexec_fn=prepare, timeout=60).splitlines()
+        return [line for line in lines if not line.startswith(b"REPLIDICT_LOCK_TOKEN=")]
+
+    locked = [COMMAND, "lock", "job", "--node", d.status().address, "--"]
+    for command in (["env"], ["grep", "^Sig[BI]", "/proc/self/status"], ["ls", "/proc/self/fd"]):
+        assert output(*locked, *command) == output(*command)
+
+
+def test_a_script_without_a_shebang(d, tmp_path):
+    """It is run by `sh`, also if it is found on the path. A binary for another machine is not."""
+    for name, content in [("script", b"exit $1\n"), ("binary", b"\x7fELF\0\0")]:
+        (tmp_path / name).write_bytes(content)
+        (tmp_path / name).chmod(0o755)
+    assert run(d, "lock", "job", "--", "script", "42", PATH=str(tmp_path)).exit_code == 42
+    assert run(d, "lock", "job", "--", tmp_path / "binary").exit_code == 126
+
+
+def test_a_fenced_write(d):
+    """`set --fence` stores only while the lock is held with that token, and combines with the other options."""
+    with d.lock("a:job") as held:
+        fence = ["--fence", f"a:job:{held.token}"]
+        assert run(d, "set", "key", "first", "--ttl", "600", *fence).exit_code == 0 and d.ttl("key") > 0
+        assert run(d, "set", "key", "second", "--if-absent", *fence).exit_code == 1
+    for options in ([], ["--if-revision", d.versioned("key").revision]):
+        late = run(d, "set", "key", "late", *options, *fence)
+        assert late.exit_code == 76 and "no longer" in late.stderr
+    for wrong in ("job", "job:", ":1", "job:-1", "job:" + "9" * 19):
+        assert run(d, "set", "key", "wrong", "--fence", wrong).exit_code == 2
+    assert d["key"] == "first"
+
+
+def test_a_shared_lock(d):
+    """With `--shared`, the command runs beside other shared holders, but not beside an exclusive one."""
+    for shared, options, status in [(True, ["--shared"], 0), (True, [], 75), (False, ["--shared"], 75)]:
+        with d.lock("job", shared=shared):
+            assert run(d, "lock", "job", "--no-wait", *options, "--", "true").exit_code == status
+
+
+def test_break_lock(d, start):
+    """`break-lock` kills the group at once."""
+    process = start(d, f"trap '' TERM; {FAMILY}", "--ttl", "600")
+    pids = process.stdout.readline().split()
+    assert d.break_lock("job", token=d.locks()[0].token, timeout=30)
+    assert process.wait(60) == 76 and "break_lock" in process.stderr.read()
+    wait_until_gone(pids)
+
+
+def test_without_renewals(d, start):
+    """If the cluster hangs, the group gets SIGTERM and later SIGKILL. Exiting with 0 after SIGTERM is no success."""
+    stubborn = start(d, "trap 'echo TERM' TERM; echo $$; while :; do sleep 0.05; done", "--ttl", "3", "--timeout", "3")
+    pid = stubborn.stdout.readline().strip()
+    with standing_still(d):
+        began = clock()
+        assert stubborn.stdout.readline() == "TERM\n"
+        assert clock() - began > 1, "the last renewal was about a third of the ttl ago at most"
+        wait_until_gone([pid])
+    assert stubborn.wait(60) == 76
+    willing = start(d, f"trap 'exit 0' TERM; {FAMILY}", "--ttl", "2", "--timeout", "3")
+    pids = willing.stdout.readline().split()
+    with standing_still(d):
+        wait_until_gone(pids)
+    assert willing.wait(60) == 76
+
+
+def test_a_paused_replidict(d, start):
+    """The group is killed even if `replidict` itself is paused."""
+    process = start(d, FAMILY, "--ttl", "2")
+    pids = process.stdout.readline().split()
+    process.send_signal(signal.SIGSTOP)
+    wait_until_gone(pids)
+    process.send_signal(signal.SIGCONT)
+    assert process.wait(60) == 76
+
+
+@needs_linux("the program `setsid`")
+def test_a_terminal(d, tmp_path):
+    """In an interactive shell, the command reads the terminal, also in a pipeline, and Ctrl-Z, `fg` and Ctrl-C work."""
+    import pty
+
+    ours, theirs = pty.openpty()
+    settings = environment({"REPLIDICT_NODE": d.status().address, "PS1": "prompt> ", "HISTFILE": "", "TERM": "dumb"})
+    bash = ["setsid", "--ctty", "bash", "--norc", "-i"]
+    shell = subprocess.Popen(bash, stdin=theirs, stdout=theirs, stderr=theirs, env=settings, preexec_fn=default_signals)
+    os.close(theirs)
+
+    def send(keys, *expected):
+        os.write(ours, keys.encode())
+        seen = ""
+        while not all(each in seen for each in expected):
+            assert select.select([ours], [], [], 30)[0], f"no {expected} in {seen!r}"
+            seen += os.read(ours, 4096).decode()
+
+    echo = f"{COMMAND} lock job -- sh -c 'echo ready$?; while read line; do echo got-$line; done'"
+    try:
+        send("set -o pipefail; echo begun$?\n", "begun0")
+        for pipeline in ("", " | cat"):
+            send(f"{echo}{pipeline}\n", "ready0")
+            send("one\n", "got-one")
+            send("\x1a", "Stopped", "prompt> ")
+            send("fg\n", "lock job")
+            send("two\n", "got-two")
+            send("\x03", "prompt> ")
+            send("echo status-$?\n", "status-130")
+            assert not d.locks()
+        send(f"sh -c '{COMMAND} lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
+        send("three\n", "back-three")
+        (script := tmp_path / "script").write_text(f"{echo}; echo next step")
+        send(f"bash {script}\n", "ready0")
+        send("\x03", "prompt> ")
+        send("echo status-$?\n", "status-130")  # Ctrl-C has ended the calling script, too
+        assert not d.locks()
+        with d.lock("job"):
+            send(f"bash {script}\n")
+            wait_until(lambda: d.locks()[0].waiters == 1, "it waits for the lock")
+            send("\x03", "prompt> ")
+            send("echo status-$?\n", "status-130")
+            assert d.locks()[0].waiters == 0
+    finally:
+        os.close(ours)
+        shell.kill()
+        shell.wait()
+
+
+@needs_linux("/proc, and the program `flock`")
+def test_commands_never_overlap(tmp_path, start):
+    """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also
+    take a lock of the kernel, which they can't get while any process of another command is alive."""
+    journal = tmp_path / "journal"
+    rng = random.Random(1)
+    work = (
+        f"echo $REPLIDICT_LOCK_TOKEN $(cut -d' ' -f4 /proc/$PPID/stat) $$ >> {journal}; trap '' TERM; sleep 600 & wait"
+    )
+    script = f"exec 9> {tmp_path}/flock; flock -n 9 || echo overlap 0 0 >> {journal}; {work}"
+    journal.touch()
+
+    def runs():
+        return [line.split() for line in journal.read_text().splitlines()]
+
+    with processes(tmp_path) as nodes:
+        addresses = ",".join(node.address for node in nodes)
+        contenders = []
+
+        def has_new_holder(count):
+            contenders[:] = [each for each in contenders if each.poll() is None]
+            contenders.extend(start(addresses, script, "--ttl", "2") for _ in range(2 - len(contenders)))
+            return len(runs()) > count
+
+        wait_until(lambda: has_new_holder(0), "a command runs")
+        for victims, kills_holder in [(0, True), (1, True), (2, False)]:
+            count = len(runs())
+            _, holder, command = runs()[-1]
+            for node in rng.sample(nodes, victims):
+                node.kill()
+            for each in contenders:
+                if each.pid == int(holder) and kills_holder:
+                    each.kill()
+            if not kills_holder:
+                wait_until_gone([command])
+            start_all(nodes)
+            wait_until(lambda: has_new_holder(count), "the next command runs")  # noqa: B023
+    tokens = [token for token, *_ in runs()]
+    assert "overlap" not in tokens
+    assert len(tokens) >= 4 and list(map(int, tokens)) == sorted(set(map(int, tokens)))
+
+
+def test_the_watchdog_needs_no_source(tmp_path):
+    """The watchdog also starts from an installation that has only bytecode."""
+    from replidict.cli import watchdog
+
+    compiled = py_compile.compile(watchdog.__file__, str(tmp_path / "watchdog.pyc"))
+    program = (
+        "from replidict.cli import process_group, watchdog\n"
+        f"watchdog.__file__ = {compiled!r}; watchdog.__loader__ = watchdog.__spec__ = None\n"
+        "process_group.ProcessGroup().close()"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -1,0 +1,174 @@
+"""The command `replidict`: its help, version and exit status."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from importlib.metadata import version
+from itertools import product
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from replidict.cli.main import main
+from replidict.cli.output import errors_as_messages
+from replidict.errors import (
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    RemovedError,
+    ReplidictError,
+    SecurityError,
+    StorageError,
+)
+from replidict.security import security_for
+from replidict.testing import Cluster
+from tests.support.clusters import free_addresses
+from tests.support.command import out
+from tests.support.serving import COMMAND, environment
+
+
+def test_help_fits_a_screen() -> None:
+    """The help of each command fits on a screen of 24 lines. The overview has one line for each command, which is not
+    cut short, and `serve` has one for each of its many options."""
+    longest = {None: 9 + len(main.commands), "serve": 6 + len(main.commands["serve"].params)}
+    for name, option in product([None, *main.commands], ["-h", "--help"]):
+        done = CliRunner().invoke(main, [*([name] if name else []), option], terminal_width=80)
+        assert done.exit_code == 0
+        lines = done.output.splitlines()
+        assert len(lines) <= longest.get(name, 24) and max(map(len, lines)) <= 80, done.output
+        assert name or not any(line.endswith("...") for line in lines[1:]), done.output
+
+
+@pytest.mark.parametrize("command", [[COMMAND], [sys.executable, "-m", "replidict"]], ids=["installed", "module"])
+def test_it_is_installed(command: list[str]) -> None:
+    """The command can be run as `replidict` and as `python -m replidict`, and prints its version."""
+    done = subprocess.run([*command, "--version"], capture_output=True, text=True, check=True, env=environment({}))
+    assert done.stdout == f"replidict {version('replidict')}\n"
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_completion(shell: str) -> None:
+    """The command generates completion scripts for shells, and completes the names of its subcommands."""
+    settings = environment({"_REPLIDICT_COMPLETE": f"{shell}_source"})
+    done = subprocess.run([COMMAND], capture_output=True, text=True, check=False, env=settings)
+    assert "_REPLIDICT_COMPLETE" in done.stdout
+    words = {"COMP_WORDS": "replidict se", "COMP_CWORD": "se" if shell == "fish" else "1"}
+    settings = environment({"_REPLIDICT_COMPLETE": f"{shell}_complete"} | words)
+    done = subprocess.run([COMMAND], capture_output=True, text=True, check=False, env=settings)
+    assert "serve" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [
+        (ReplidictError, 1),
+        (FileExistsError, 1),
+        (ValueError, 2),
+        (NotCommitted, 3),
+        (RemovedError, 8),
+        (OutcomeUnknown, 4),
+        (StorageError, 5),
+        (ReadTimeout, 6),
+        (SecurityError, 7),
+    ],
+)
+def test_each_failure_has_its_exit_status(error: type[Exception], status: int) -> None:
+    """Scripts can tell errors apart by the exit status."""
+    with pytest.raises(click.ClickException, match="the message") as caught, errors_as_messages():
+        raise error("the message")
+    assert caught.value.exit_code == status
+
+
+SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("nonsense", "No such command"),
+        ("serve", "Missing option"),
+        ("serve --nonsense", "No such option"),
+        # An empty path is usually a shell variable that is not set. It doesn't stand for the current directory.
+        *((line, "the path is empty") for line in ("restore b ''", "restore '' new", "inspect ''", "backup ''")),
+        *((line, "the path is empty") for line in ("recover '' --yes", "recover n '' --yes", f"{SERVE} --data ''")),
+        # NaN passes range checks.
+        *(
+            (f"{line} nan", "nan is not a number of seconds")
+            for line in ("set k v --ttl", "set k v --timeout", "bench --seconds")
+        ),
+        # The program that writes the input may take longer than a node keeps an idle client connected.
+        ("set k --literal", "standard input is not UTF-8"),
+        ("watch a --prefix b", "give KEY or --prefix, not both"),
+        ("set k -5", "set KEY -- -5"),
+        ("set k --litera", "Did you mean"),
+        ("keys --prefix a/", "the prefix is an argument: keys PREFIX"),
+        ("export --prefix=a/", "the prefix is an argument: export PREFIX"),
+        (f"{SERVE} --election-timeout 0.1 --heartbeat 1", "--election-timeout 0.1: must be at least 3 heartbeats (--h"),
+        (f"{SERVE} --heartbeat 0", "Error: --heartbeat 0.0: must be a positive number"),
+        ("keys --cert c --cert-key k --ca a --cert-name ''", "Error: --cert-name ('',): must hold names"),
+    ],
+)
+def test_a_wrong_command_line(line: str, why: str) -> None:
+    """A wrong command line ends with exit status 2 and a message, before the command connects to a node."""
+    (nobody,) = free_addresses(1)
+    words = shlex.split(line.format(port=nobody.rpartition(":")[2]))
+    done = CliRunner(env={"REPLIDICT_NODE": nobody}).invoke(main, words, input=b"\xff")
+    assert done.exit_code == 2 and why in done.stderr and "Traceback" not in done.output, done.output
+
+
+@pytest.mark.parametrize(
+    ("raised", "printed"),
+    [
+        ("TLS(cert='c', key='k'): not a PEM certificate", "--cert 'c', --cert-key 'k': not a PEM certificate"),
+        (
+            "TLS(cert='c'): it names neither h nor one of names=()",
+            "--cert 'c': it names neither h nor one of --cert-name ()",
+        ),
+        ("give nodes and clients the same tls= or secret=", "give nodes and clients the same --cert or --secret-file"),
+        ("leave out peers= here, and give join=a:1", "leave out --peer here, and give --join a:1"),
+        ("let it join with voter=False", "let it join with --no-vote"),
+        ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
+        ("longer than Options(max_key_bytes=1): split it", None),
+        ("SQLite finds it damaged: Failed to read ptrmap key=8", None),
+    ],
+)
+def test_errors_name_flags(raised: str, printed: str | None) -> None:
+    """An error names the flag instead of the Python argument. Keys, paths and arguments without a flag are kept."""
+    with pytest.raises(click.ClickException) as caught, errors_as_messages():
+        raise SecurityError(raised)
+    assert caught.value.message == (printed or raised)
+
+
+def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
+    """If the extra `serve` is not installed, the command `serve` says how to install it."""
+    program = "import sys; sys.modules['uvicorn'] = None; from replidict.cli.main import main; main()"
+    command = "serve --id n --addr localhost:7001 --http :8001 --bootstrap"
+    done = subprocess.run(
+        [sys.executable, "-c", program, *command.split()],
+        capture_output=True, text=True, check=False, env=environment({}), cwd=tmp_path,
+    )  # fmt: skip
+    assert done.returncode == 1
+    advice = "In a clone of replidict, run: pip install '.[serve]'"
+    assert done.stderr == f"Error: serve needs uvicorn, from replidict[serve]. {advice}\n"
+
+
+def test_one_key_is_singular(tmp_path: Path) -> None:
+    """Whatever counts the keys of a dict says "1 key"."""
+    with Cluster(1) as cluster:
+        d = cluster[0]
+        d["a"] = 1
+        assert " 1 key, revision 1" in out(d, "status")
+        assert " 1 key, revision 1" in out(d, "backup", tmp_path / "backup")
+        assert " 1 key: " in repr(d)
+
+
+def test_an_error_that_names_the_flags_itself_is_kept() -> None:
+    """The advice for an unprotected address has both spellings."""
+    with pytest.raises(click.ClickException, match=r"same secret=.*--secret-file"), errors_as_messages():
+        security_for("192.0.2.1:7000", None, None, False)

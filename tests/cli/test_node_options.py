@@ -1,0 +1,116 @@
+"""`replidict serve --option` sets any field of `Options`."""
+
+from dataclasses import asdict
+from datetime import timedelta
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Options
+from replidict.cli.main import main
+from replidict.cli.options import Seconds
+from replidict.http import server
+
+
+@pytest.fixture
+def serve(tmp_path, monkeypatch):
+    """Return the options with which the command would run its node, or its error."""
+
+    def run(*arguments, **environment):
+        started = []
+        monkeypatch.setattr(server, "run", lambda *given: started.append(given[4]))
+        monkeypatch.setattr("logging.basicConfig", lambda **given: None)
+        usual = ["serve", "--addr", "127.0.0.1:1", "--http", "127.0.0.1:2", "--bootstrap", "--data", str(tmp_path)]
+        result = CliRunner().invoke(main, [*usual, *arguments], env=environment)
+        assert result.exit_code == (0 if started else 2), result.output
+        return started[0] if started else result.stderr
+
+    return run
+
+
+def test_every_option_can_be_set(serve):
+    """Values are written as Python prints them."""
+    wanted = Options(durability="process", lease_reads=True, switch_interval=None, heartbeat=0.05, max_feature_level=5)
+    assert serve(*(f"--option={name}={value}" for name, value in asdict(wanted).items())) == wanted
+
+
+def test_options_combine_with_flags(serve):
+    """Sizes may have a unit, and names dashes. The command line wins over the environment."""
+    found = serve("--heartbeat=0.05", "--option=max-dict-bytes=2MiB", REPLIDICT_MAX_DICT_BYTES="1GB")
+    assert found == Options(heartbeat=0.05, max_dict_bytes=2 << 20)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("7200", 7200),
+        ("1e3", 1000),
+        ("500ms", 0.5),
+        ("1h30m", 5400),
+        ("1.5H", 5400),
+        ("30d", 30 * 86400),
+        ("2 mins", 120),
+    ],
+)
+def test_a_duration_may_have_units(serve, text, seconds):
+    """That goes for every kind of flag."""
+    found = serve("--archive-retain", text, f"--option=forget_after={text}")
+    assert found.archive_retain == found.forget_after == Seconds(0)(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["3M", "1 month", "1h30", "1,5h", "1:30", "-5m", "d", ""])
+def test_a_duration_is_never_guessed(serve, text):
+    """Three minutes instead of three months would delete the archive's history."""
+    assert f"{text!r} is not a duration" in serve(f"--archive-retain={text}")
+
+
+@pytest.mark.parametrize("flag", ["--archive-retain", "--option=archive_retain"])
+def test_a_retention_of_6m_is_ambiguous(serve, flag):
+    """Backup tools read it as six months."""
+    assert "6min" in str(serve(f"{flag}=6m"))
+
+
+@pytest.mark.filterwarnings("always:.* is read as")
+@pytest.mark.parametrize(
+    ("flags", "read", "advice"),
+    [
+        (["--archive-retain=7"], {"archive_retain": 7.0}, "history is deleted: write 7d or 7s"),
+        (["--option=archive_retain=365"], {"archive_retain": 365.0}, "365d"),
+        (["--forget-after=24"], {"forget_after": 24}, "24h"),
+        (["--election-timeout=1000"], {"election_timeout": 1000}, "1000ms"),
+        (["--heartbeat=100", "--election-timeout=300s"], {"heartbeat": 100, "election_timeout": 300}, "100ms"),
+        (["--max-dict-bytes=512"], {"max_dict_bytes": 512}, "512MiB or 512B"),
+    ],
+)
+def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, flags, read, advice):
+    """It is read as in earlier releases. Defaults and numbers with a unit get no warning."""
+    warned = []
+    monkeypatch.setattr("replidict.cli.output._show_warning", lambda message, *_: warned.append(str(message)))
+    assert serve(*flags) == Options(**read)
+    assert len(warned) == 1 and advice in warned[0]
+
+
+def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
+    """The warning doesn't point at the program's line, which Python would print with its `secret=`."""
+    with pytest.warns(UserWarning, match=r"7 seconds.*give timedelta\(days=7\)") as warned:
+        assert Options(archive_retain=7) == Options(archive_retain=timedelta(seconds=7))
+    assert len(warned) == 1 and warned[0].filename != __file__
+
+
+@pytest.mark.parametrize(
+    ("given", "error"),
+    [
+        ("max_level=5", "'max_level=5': there is no such option. Did you mean max_feature_level?"),
+        ("x=5", "The options are heartbeat, "),
+        ("lease_reads", "write NAME=VALUE"),
+        ("lease_reads=maybe", "'lease_reads=maybe': 'maybe' is not a valid boolean"),
+        ("lease_reads=", "write NAME=VALUE"),
+        ("log_retain=none", "'log_retain=none': 'none' is not a valid integer"),
+        ("history_bytes=lots", "'history_bytes=lots': 'lots' is not a size"),
+        ("durability=never", "durability='never'): must be 'fsync' or 'process'"),
+        ("heartbeat=0.01", "heartbeat is given twice"),
+    ],
+)
+def test_a_mistake_is_named(serve, given, error):
+    """No node is started."""
+    assert error in serve("--heartbeat=0.05", "--option", given)

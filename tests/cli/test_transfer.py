@@ -1,0 +1,257 @@
+"""`export` and `import`: what they do to a running node. `test_formats.py` tests how files are read."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict.cli import export, import_file
+from replidict.cli.export import Output
+from replidict.cli.formats.exports import BEGIN, END
+from replidict.cli.import_file import BATCH, Checked
+from replidict.cli.keys import _pages
+from replidict.errors import EncodingError
+from replidict.fsm.values.codec import decode, encode
+from replidict.messages import client_messages as msg
+from replidict.messages.client_messages import ExportRequest
+from replidict.node.serving import request_handler
+from replidict.transport import admission, handshake
+from replidict.version import LEVEL, OLDEST
+from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
+from tests.support.command import out, run
+from tests.support.values import same
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Dict]:
+    """A cluster of one node."""
+    with cluster(tmp_path / "node", 1, timeout=30) as nodes:
+        yield nodes[0]
+
+
+# -- there and back ---------------------------------------------------------------------------------------------------
+
+
+def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
+    """`export | import` copies a dict, or the keys under a prefix."""
+    node.update({"b": 1, "a/2": "two\n\x1b[31m", ("a", 1): {"of": {1, 2}}, "a/1": Decimal("9.90"), 1: None})
+    node.set("a/2", "session", ttl=500)
+    exported = run(node, "export").stdout_bytes
+    assert exported.count(b"\n") == 7 and exported.replace(b"\n", b"").decode().isprintable()
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        assert out(other, "import", "-", given=exported) == "standard input: 5 keys, revision 1\n"
+        assert same(other.snapshot(), node.snapshot())
+        assert 0 < (other.ttl("a/2") or 0) <= 501 and other.ttl("b") is None
+        some = tmp_path / "some"
+        some.write_bytes(run(node, "export", "a/").stdout_bytes)
+        assert json.loads(out(other, "import", some, "--prefix", "x/", "--json")) == {"keys": 2, "revision": 2}
+        assert list(other)[5:] == ["x/a/2", "x/a/1"]
+
+
+def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An export contains the state at one moment. Keys that change while it is being sent don't affect it."""
+    monkeypatch.setattr(request_handler, "PIECE_BYTES", 1)
+    node.set_many({str(number): bytes(100_000) for number in range(200)}, ttl=500)
+    with client_of(node, timeout=30) as client:
+        parts = client.stream(msg.ExportRequest, "")
+        entries = list(next(parts).entries)
+        node.set("0", "later")
+        node.expire("100", None)
+        node.delete("199")
+        node.set("200", "later")
+        entries += [entry for part in parts for entry in part.entries]
+    assert [(decode(entry.key), decode(entry.value or b"")) for entry in entries] == [
+        (str(number), bytes(100_000)) for number in range(200)
+    ]
+    assert all(entry.ttl is not None and 0 < entry.ttl <= 501 for entry in entries)
+
+
+def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pager that shows the first page for minutes doesn't keep the node waiting, and still gets everything."""
+    monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.01)
+    ours, theirs = os.pipe()
+    with open(theirs, "w") as standard, open(ours, "rb") as pager:
+        monkeypatch.setattr(sys, "stdout", standard)
+        output = Output()
+        data = bytes(range(256)) * 1000
+        for _ in range(3):
+            output.write(data)  # more than a pipe holds, and nobody reads
+        finishing = threading.Thread(target=output.finish)
+        finishing.start()
+        assert pager.read(3 * len(data)) == 3 * data
+        finishing.join()
+
+
+def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader that never pauses for long, but is slow, doesn't keep the node waiting either."""
+    monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.1)
+    ours, theirs = os.pipe()
+    written = threading.Event()
+
+    def read_slowly() -> int:
+        count = 0
+        while not written.wait(0.01):
+            count += len(os.read(ours, 4096))
+        while os.read(ours, 1 << 20):
+            pass
+        return count
+
+    with open(ours, "rb"), ThreadPoolExecutor(1) as pool, open(theirs, "w") as standard:
+        monkeypatch.setattr(sys, "stdout", standard)
+        read_before = pool.submit(read_slowly)
+        (output := Output()).write(bytes(1_000_000))
+        written.set()
+        output.finish()
+    assert read_before.result() < 500_000
+
+
+def test_the_name_or_the_option_decides_the_format(node, tmp_path):
+    """The same text is a `.env` file, TOML, or ambiguous."""
+    (file := tmp_path / "app.env").write_text("PYTHON=3.10\n")
+    refused = run(node, "import", "-", given=file.read_bytes())
+    assert refused.exit_code == 1 and "--format env" in refused.stderr and not node
+    out(node, "import", file)
+    out(node, "import", file, "--format", "toml", "--prefix", "toml/")
+    out(node, "import", "-", "--format", "env", "--prefix", "piped/", given=file.read_bytes())
+    assert node == {"PYTHON": "3.10", "toml/PYTHON": 3.1, "piped/PYTHON": "3.10"}
+
+
+def test_a_ttl_of_any_size(node):
+    """A ttl that is too large for SQLite, or for a float, is shortened like any other long ttl."""
+    entries = [{"key": str(digits), "value": 1, "ttl": 10**digits} for digits in (20, 400)]
+    out(node, "import", "-", given="\n".join(map(json.dumps, [BEGIN, *entries, END])).encode())
+    assert node.ttl("20") > 1e9 and node.ttl("400") > 1e9
+
+
+def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
+    """`import` reads an exported entry without its first line as plain JSON, and `export` takes a pattern for a prefix.
+    Both print a hint at what was probably meant."""
+    (file := tmp_path / "entry").write_text('{"key": "a", "value": 1}')
+    done = run(node, "import", str(file))
+    assert dict(node.snapshot()) == {"key": "a", "value": 1} and "put the line" in done.stderr
+    assert "Hint: 'k*' is not a pattern" in run(node, "export", "k*").stderr
+
+
+# -- all or nothing ---------------------------------------------------------------------------------------------------
+
+
+def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
+    """The whole file is checked before the first write, also against the node's limits."""
+    node["a"] = "kept"
+    lines = "".join(json.dumps({f"k{number}": number}) + "\n" for number in range(3 * BATCH))
+    for wrong in ('{"k5": 1}', json.dumps({"large": "x" * 5_000_000}), "{"):
+        refused = run(node, "import", "-", given=(lines + wrong).encode())
+        assert refused.exit_code == 1 and f"standard input: line {3 * BATCH + 1:,}: " in refused.stderr
+        assert "Nothing was changed" in refused.stderr
+    assert node == {"a": "kept"}
+
+
+@pytest.mark.parametrize("kind", ["queue", "stream", "imported"])
+def test_an_import_replaces_no_job_and_no_entry_of_a_stream(node: Dict, kind: str) -> None:
+    """Numbers begin at 1 in every cluster, so an imported entry may have the key of another one. Then nothing is
+    imported. The same entry can be imported again, and any other key gets its new value."""
+    if kind == "imported":
+        node["q/0000000000000001"] = "here"
+    else:
+        (node.queue("q/").put if kind == "queue" else node.stream("q/").append)("here")
+    node["k1"] = "old"
+    before = node.snapshot()
+    settings = {f"k{number}": number for number in range(BATCH)}
+    refused = run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "there"}).encode())
+    assert refused.exit_code == 1 and "'q/0000000000000001'" in refused.stderr and "--prefix" in refused.stderr
+    assert node == before
+    assert run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "here"}).encode()).exit_code == 0
+    assert node == before | settings
+
+
+class NoFive:
+    """A codec of the program that can't encode every value."""
+
+    def encode(self, value: Any) -> bytes:
+        if value == 5:
+            raise EncodingError("no five")
+        return encode(value)
+
+    decode = staticmethod(decode)
+
+
+def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If some keys were written before the error, it says how many. If none were, it is an ordinary error."""
+    monkeypatch.setattr(import_file, "BATCH", 2)
+    with cluster(tmp_path, 1, codec=NoFive()) as (node,):
+        failed = run(node, "import", "-", given=b'{"a": 1, "b": 2, "c": 3, "d": 5, "e": 6}')
+        assert failed.exit_code == 4
+        assert "2 of 5 keys are written, and none of the others: 'd': no five" in failed.stderr
+        assert node == {"a": 1, "b": 2}
+        failed = run(node, "import", "-", given=b'{"c": 5}')
+        assert failed.exit_code == 1 and failed.stderr == "Error: 'c': no five\n"
+
+
+def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error says how many keys are written, and the exit status is 4, not 130."""
+
+    def batches(checked: Checked, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        if not numbered:
+            yield next(all_batches(checked))
+            raise KeyboardInterrupt
+
+    all_batches = Checked.batches
+    monkeypatch.setattr(import_file, "BATCH", 2)
+    monkeypatch.setattr(Checked, "batches", batches)
+    failed = run(node, "import", "-", given=b'{"a": 1, "b": 2, "c": 3}')
+    assert failed.exit_code == 4 and "2 of 3 keys are written" in failed.stderr and "interrupted" in failed.stderr
+
+
+# -- the others -------------------------------------------------------------------------------------------------------
+
+
+def test_keys_with_their_values(node: Dict) -> None:
+    """`keys --values` prints a key and its value on each line, with control characters escaped."""
+    node.update({"b\n": "\x1b[2J", "a": {"x": (1,)}, 1: b"\xff"})
+    assert out(node, "keys", "--values") == "a\t{'x': (1,)}\n'b\\n'\t'\\x1b[2J'\n1\tb'\\xff'\n"
+    assert out(node, "keys", "--values", "--limit", "1", "--after", "a") == "'b\\n'\t'\\x1b[2J'\n"
+    assert json.loads(out(node, "keys", "--values", "--json", "a")) == {"entries": [{"key": "a", "value": {"x": [1]}}]}
+
+
+def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node disconnects a client whose output nobody reads. Once somebody reads on, the remaining keys follow."""
+    node.update({number: bytes(1_000_000) for number in range(30)})  # more than the sockets hold
+    found = _pages(lambda: client_of(node), True, "", None, None, True)
+    listed = [next(found)]
+    with monkeypatch.context() as impatient:
+        impatient.setattr(admission, "STALL_MAX", 0.1)
+        wait_until(lambda: not len(wire_of(node).clients), "the node has disconnected it")
+    listed += found
+    assert [decode(entry.key) for entry in listed] == list(range(30))
+
+
+def test_delete_everything_with_a_prefix(node: Dict) -> None:
+    """`delete --prefix` removes all keys in one change and prints their number. An empty prefix is refused, because it
+    may come from a variable that is not set."""
+    node.update({"a/1": 1, "a/2": 2, "b": 3, 1: 4})
+    revision = node.status().revision
+    assert out(node, "delete", "--prefix", "a/") == "2 keys removed\n"
+    assert node == {"b": 3, 1: 4} and node.status().revision == revision + 1
+    assert json.loads(out(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
+    for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):
+        assert run(node, "delete", *words).exit_code == 2
+    assert len(node) == 2
+
+
+def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node would disconnect at a request that it doesn't know, so the command refuses to send one."""
+    monkeypatch.setattr(handshake, "THIS", OLDEST)
+    monkeypatch.setattr(ExportRequest, "since", LEVEL)
+    with cluster(tmp_path, 1) as (node,):
+        refused = run(node, "export")
+        assert refused.exit_code == 1 and f"runs replidict {OLDEST.version}, which can't do this" in refused.stderr
+        assert refused.stdout == "" == out(node, "keys")

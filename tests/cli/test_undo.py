@@ -1,0 +1,255 @@
+"""The commands `history`, `revert` and `restore --at`, and what `inspect` and `recover` do with an archive."""
+
+import datetime as dt
+import json
+import os
+import re
+import shutil
+
+import pytest
+from click.testing import CliRunner
+
+from replidict import Archive, ReplicatedDict, StorageError
+from replidict.cli.main import main
+from replidict.fsm.commands import Configuration
+from tests.support.archives import sftp_server
+from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.command import run_advice, with_members
+
+
+def run(*arguments, **environment):
+    """Run the command without `--node`."""
+    return CliRunner(env=environment).invoke(main, [str(each) for each in arguments])
+
+
+def test_one_command_undoes_a_wrong_clear(tmp_path):
+    """After 30,000 writes, with no set-up, in the running cluster. Later writes to other keys stay."""
+    with ReplicatedDict(tmp_path, address=free_addresses(1)[0], options=QUICK, timeout=120) as d:
+        for future in [d.submit(f"users/{number % 10_000}", number) for number in range(30_000)]:
+            future.result()
+        users = dict(d.sub("users/"))
+        d.sub("users/").clear()
+        d["orders/1"] = "later"
+        listed = run("history", tmp_path, "users/7")
+        assert [line.split()[0::3] for line in listed.stdout.splitlines()[-2:]] == [
+            ["20008", "set"],
+            ["30001", "delete"],
+        ]
+        assert "--at 30000 is the state just before" in listed.stderr
+        revert = ("revert", tmp_path, "--at", 30_000, "--prefix", "users/", "--timeout", 120)
+        dry = run(*revert, "--dry-run").stdout
+        assert dry.startswith("add     users/0\n") and len(d) == 1
+        assert dry.endswith("9,980 more\nWould revert to revision 30000: 10,000 added, 0 changed, 0 deleted\n")
+        assert run(*revert).stdout == "Reverted to revision 30000: 10,000 added, 0 changed, 0 deleted\n"
+        d.barrier()
+        assert dict(d.sub("users/")) == users and d["orders/1"] == "later"
+
+
+def test_a_dict_without_a_network(tmp_path):
+    """`revert` opens it, if no program has. `history` prints JSON, and `restore` goes back to a revision."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d[1] = "right"
+        d[1] = "wrong"
+    done = json.loads(run("revert", tmp_path / "d", "--at", 1, "--json").stdout)
+    assert done == {"revision": 1, "added": 0, "changed": 1, "deleted": 0, "dry_run": False}
+    lines = run("history", tmp_path / "d", "-k", 1, "--json").stdout.splitlines()
+    assert [json.loads(line)["value"] for line in lines] == ["right", "wrong", "right"]
+    assert run("restore", tmp_path / "d", tmp_path / "new", "--at", 2).exit_code == 0
+    with ReplicatedDict(tmp_path / "new", options=QUICK) as new:
+        assert new[1] == "wrong"
+    for arguments, status, message in [
+        (("history", tmp_path / "d", "-k", "[]"), 2, "can't be a key"),
+        (("history", tmp_path / "d"), 2, "either a KEY or --prefix"),
+        (("history", tmp_path / "d", "unknown"), 1, "no version of the key 'unknown'. For all keys that begin"),
+        (("revert", tmp_path / "d", "--at", "3d ago"), 1, "It has the revisions 0 to 3"),
+        (("revert", tmp_path / "d", "--at", "5ms ago"), 2, "neither a revision"),
+        (("revert", tmp_path / "d", "--at", 1, "--prefix", ""), 2, "--prefix is empty"),
+    ]:
+        failed = run(*arguments)
+        assert (failed.exit_code, message in failed.stderr) == (status, True), failed.output
+
+
+def test_a_program_that_does_not_share_its_directory(tmp_path):
+    """`revert` can't write through it, and says what to do instead."""
+    with ReplicatedDict(tmp_path, options=QUICK) as d:
+        d["k"] = 1
+        failed = run("revert", tmp_path, "--at", 0, "--timeout", 0.1)
+    assert failed.exit_code == 1 and "stop the program, and run this command again" in failed.stderr
+
+
+def test_a_time_after_the_end_of_the_archive(tmp_path):
+    """The last state of a stopped member, or of a backup, may be much older than the time that was asked for."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
+        d["k"] = "old"
+        d.backup(tmp_path / "backup")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new", address := free_addresses(1)[0])
+    with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
+        d["k"] = "good"
+        wait_until(lambda: Archive(tmp_path / "d").at(dt.datetime.now(dt.UTC)), "the second of the write is over")
+        failed = run("revert", tmp_path / "d", "--at", "now", "--node", address, "--timeout", 120)
+        assert failed.exit_code == 1 and "--at 1 to go back that far" in failed.stderr and d["k"] == "good"
+
+
+def write(path, archive=None, address=None, **items):
+    """Run a program that sets these keys, or deletes those whose value is None."""
+    with ReplicatedDict(path, archive=archive, address=address, options=QUICK, timeout=120) as d:
+        for key, value in items.items():
+            d.pop(key) if value is None else d.set(key, value)
+
+
+def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
+    """An exported node doesn't replace that of the directory. Neither does a new cluster at the same address."""
+    address, other = free_addresses(2)
+    write(tmp_path / "gone", tmp_path / "archive", other, beta=1)
+    with (
+        ReplicatedDict(tmp_path / "flags", address=address, options=QUICK, timeout=120) as flags,
+        ReplicatedDict(tmp_path / "orders", address=other, options=QUICK, timeout=120) as orders,
+    ):
+        flags["beta"] = 1
+        orders["order"] = 1
+        flags.clear()
+        at = ("--at", 1, "--timeout", 120)
+        done = run("revert", tmp_path / "flags", *at, REPLIDICT_NODE=other)
+        cluster = flags.status().cluster_id
+        assert re.search(
+            rf"revision 1 of the cluster {cluster}, written at 20.*\n.*{cluster}, through {address}", done.stderr
+        )
+        assert flags.get("beta", linearizable=True) == 1 and "REPLIDICT_NODE is not used" in done.stderr
+        for source, *more in [["gone"], ["archive"], ["archive", "--dry-run"], ["flags", "--node", other]]:
+            arguments = ("revert", tmp_path / source, *at, *more)
+            refused = run(*arguments, REPLIDICT_NODE=other)
+            assert refused.exit_code == 1 and "another cluster" in refused.stderr and dict(orders) == {"order": 1}
+        done = run(*arguments, refused.stderr.split()[-1])
+        assert orders.get("order", linearizable=True) is None
+        run("revert", tmp_path / "orders", *re.search(r"Hint: (--at) (\d+)", done.stderr).groups(), "--timeout", 120)
+        assert orders.get("order", linearizable=True) == 1
+
+
+def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
+    """That goes for the folder above two archives, and for a segment or a snapshot that was copied into one."""
+    for name in "ab":
+        write(tmp_path / name, tmp_path / "archives" / name, k=name)
+    refused = run("restore", tmp_path / "archives", tmp_path / "new")
+    assert refused.exit_code == 5 and Archive(refused.stderr.split()[-1]).at() == {"k": "b"}
+    with ReplicatedDict(tmp_path / "b", archive=tmp_path / "archives/b", options=QUICK) as d:
+        d["k"] = "later"
+        made = d.backup(tmp_path / "backup")
+    snapshot = made.path.rename(tmp_path / f"{made.index:012d}-{made.revision:012d}-20260101T000000Z.db")
+    for files in [[snapshot], tmp_path.glob("archives/b/*/*.log")]:
+        copies = [shutil.copy(each, next(tmp_path.glob("archives/a/*"))) for each in files]
+        refused = run("restore", tmp_path / "archives/a", tmp_path / "new")
+        assert refused.exit_code == 5 and "belongs to another cluster" in refused.stderr
+        os.remove(copies[0])
+
+
+def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
+    """The restore is listed as a change, and the restored cluster can go back to a revision from before it."""
+    archive = tmp_path / "archive"
+    [address] = free_addresses(1)
+    write(tmp_path / "old", archive, user_a=1, other=2)
+    write(tmp_path / "old", archive, user_a=None, user_b=3)
+    done = run("restore", archive, tmp_path / "new", "--at", 2, "--address", address)
+    assert re.search(rf"revision 2 of the cluster \w{{32}}, written at 20.*\n.*new, at {address}", done.stderr)
+    write(tmp_path / "new", archive, address)
+    assert "restored or recovered already" in run("recover", tmp_path / "old", "--yes").stderr
+    assert "is an archive" in run("restore", tmp_path / "old", archive).stderr
+    listed = run("history", archive, "--prefix", "user")
+    changes = ["set user_a", "delete user_a", "set user_b", "set user_a", "delete user_b"]
+    assert [" ".join(line.split()[-2:]) for line in listed.stdout.splitlines()[1:]] == changes
+    assert "--at 4 is the last state before a restore" in listed.stderr
+    lines = run("history", archive, "--prefix", "user", "--json").stdout.splitlines()
+    assert ["{kind} {key}".format(**json.loads(line)) for line in lines] == changes
+    with ReplicatedDict(tmp_path / "new", address=address, options=QUICK, timeout=120) as d:
+        run("revert", archive, *listed.stderr.split()[1:3], "--node", address, "--timeout", 120)
+        d.barrier()
+        assert dict(d) == {"other": 2, "user_b": 3}
+
+
+@pytest.mark.parametrize(
+    "harm", [os.remove, lambda path: os.truncate(path, 0), lambda path: shutil.rmtree(path.parent)]
+)
+def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
+    """A segment is missing or empty, or all files are gone."""
+    for value in range(2):
+        write(tmp_path / "d", tmp_path / "archive", k=value)
+    done = run("inspect", tmp_path / "archive", "--json")
+    assert done.exit_code == 0 and json.loads(done.stdout).items() > {"revision": 2, "restorable": True}.items()
+    harm(min(tmp_path.glob("archive/*/*.log")))
+    assert run("inspect", tmp_path / "archive").exit_code == 5
+
+
+def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
+    """It advises a restore instead. If the operator insists, the node says where the lost writes are."""
+    archive = tmp_path / "the archive"
+    behind = tmp_path / "it's behind"
+    [address] = free_addresses(1)
+    write(tmp_path / "d", archive, address, early=1)
+    shutil.copytree(tmp_path / "d", behind)
+    write(tmp_path / "d", archive, address, late=2)
+    refused = run("recover", behind, "--yes")
+    assert refused.exit_code == 1 and re.search(r"State: +revision 1 of .*\n.*\nArchive: revision 2 of", refused.stdout)
+    run_advice(refused.stderr)
+    with ReplicatedDict(f"{behind}-restored", address=address, options=QUICK) as d:
+        assert dict(d) == {"early": 1, "late": 2}
+    assert "intact" in run_advice(run("restore", behind, tmp_path / "copy").stderr)
+    assert run("recover", tmp_path / "d", "--yes").exit_code == 0
+    assert run("recover", behind, "--yes", refused.stderr.split()[-1]).exit_code == 0
+    write(behind, archive, address, later=3)
+    wait_until(lambda: "that this cluster lacks" in caplog.text, "the node has warned")
+    assert Archive(re.search("revert or restore from (.*)", caplog.text)[1]).at()["late"] == 2
+
+
+def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
+    """Here, the archive is mounted elsewhere."""
+    addresses = free_addresses(3)
+    write(tmp_path / "d", tmp_path / "archive", addresses[0], k=1)
+    with_members(tmp_path / "d", Configuration(addresses, [], {}))
+    moved = (tmp_path / "archive").rename(tmp_path / "moved")
+    refused = run("recover", tmp_path / "d", "--yes")
+    assert refused.exit_code == 5 and "in --archive" in refused.stderr
+    assert run("recover", tmp_path / "d", "--yes", "--archive", moved).exit_code == 0
+
+
+def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
+    """It has the node's address, and takes a URL with a password from the environment."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    [address] = free_addresses(1)
+    with sftp_server(tmp_path) as (url, _):
+        write(tmp_path / "lost", tmp_path / "dict", address, k=1)
+        with pytest.raises(StorageError) as refused:
+            write(tmp_path / "d", url, address)
+        run_advice(str(refused.value), REPLIDICT_ARCHIVE=url)
+        write(tmp_path / "d", url, address, k=None)
+    assert "%2Fword" not in str(refused.value) + (tmp_path / "d/archive-location").read_text()
+
+
+def test_a_copy_of_an_archive_in_a_folder_named_by_date(tmp_path):
+    """Such a name looks like that of a part, but says nothing about the cluster."""
+    write(tmp_path / "d", tmp_path / "archive", k=1)
+    copy = shutil.copytree(next(tmp_path.glob("archive/*")), tmp_path / "copies/2026-12-28")
+    assert Archive(copy).at() == Archive(copy.parent).at() == {"k": 1}
+
+
+def test_a_url_does_not_become_a_folder(tmp_path, monkeypatch):
+    """The arguments of `restore` were swapped, or a backup was meant to go to a bucket."""
+    monkeypatch.chdir(tmp_path)
+    with ReplicatedDict("d", address=(address := free_addresses(1)[0]), options=QUICK, timeout=120) as d:
+        d["k"] = 1
+        for command in [("restore", "d"), ("backup", "--node", address)]:
+            refused = run(*command, "memory://me:hidden@bucket/d")
+            assert refused.exit_code == 2 and "not a URL" in refused.stderr and "hidden" not in refused.stderr
+    assert os.listdir() == ["d"]
+
+
+def test_revert_uses_the_exported_node_if_that_of_the_directory_refuses(tmp_path):
+    """The cluster has moved, and one with another secret listens at its old address."""
+    old, new = free_addresses(2)
+    write(tmp_path / "old", None, old, k=1)
+    ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", new)
+    with (
+        ReplicatedDict(tmp_path / "other", address=old, secret=os.urandom(32).hex(), options=QUICK, timeout=120),
+        ReplicatedDict(tmp_path / "new", address=new, options=QUICK, timeout=120) as d,
+    ):
+        d.clear()
+        done = run("revert", tmp_path / "old", "--at", 1, "--timeout", 30, REPLIDICT_NODE=new)
+        assert d.get("k", linearizable=True) == 1, done.output

@@ -1,0 +1,429 @@
+"""`connect` over real sockets. The simulator shows failover in detail, and the tests of the API run on it, too."""
+
+import asyncio
+import os
+import random
+import shutil
+import socket
+import sys
+import time
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+import replidict
+from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.client import way_back
+from replidict.client.connected_runner import link_of
+from replidict.local_copy import leases
+from replidict.messages import copy_messages as msg
+from replidict.messages.client_messages import GetStatusRequest
+from replidict.node.serving import log_feed
+from replidict.security import split_address
+from replidict.storage.offline import survivors
+from replidict.transport import admission, process_connections, tcp_transport
+from replidict.transport.process_connections import ProcessConnection
+from replidict.version import Release
+from tests.support.clusters import (
+    QUICK,
+    client_of,
+    cluster,
+    credentials,
+    free_addresses,
+    leader_of,
+    node_of,
+    standing_still,
+    wait_until,
+)
+from tests.support.internals import copy_of, runner_of
+from tests.support.share import count, is_free, served, worker
+from tests.support.wire import SECRET, given
+
+LONG = 60.0
+
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="needs fork, a node process, or removing open files")
+
+
+@contextmanager
+def single(path, address=None, **how):
+    """Yield a node that is a cluster of its own, and its address."""
+    address = address or free_addresses(1)[0]
+    with ReplicatedDict(path, address=address, options=how.pop("options", QUICK), timeout=LONG, **how) as node:
+        yield node, address
+
+
+def connect(addresses, **how):
+    return ReplicatedDict.connect(addresses, **{"timeout": LONG, **how})
+
+
+def served_by(node):
+    return list(runner_of(node)._connected._processes.values())
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The bodies of all messages between nodes and connected processes."""
+    bodies = []
+    send = ProcessConnection.send
+    monkeypatch.setattr(ProcessConnection, "send", lambda self, body: (bodies.append(body), send(self, body)))
+    return bodies
+
+
+@pytest.mark.parametrize("mode", ["plain", "secret", "tls"])
+def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mode, sent):
+    """It is not a member, and is sent neither the node's secret nor its settings."""
+    how = given(mode, certificates)
+    own = {"tls": certificates.issue("laptop", "laptop.example")} if mode == "tls" else how
+    with single(tmp_path / "private-directory", **how) as (node, address):
+        node["large"] = bytes(3_000_000)
+        with connect(address, **own) as d:
+            d["b"] = 2
+            assert d.snapshot() == node.snapshot() and len(d) == 2
+            assert [member.address for member in d.members()] == [address]
+            assert (d.status().sharing, d.status().address) == ("connected", address)
+            assert f"connected to {address}" in repr(d)
+        with pytest.raises(ClosedError):
+            d["b"]
+        wait_until(lambda: not served_by(node), "the node has forgotten the process")
+    secret = SECRET.encode() if isinstance(SECRET, str) else SECRET
+    for private in (secret, b"good.pem", b"private-directory", b"election_timeout"):
+        assert sent and not any(private in body for body in sent)
+
+
+def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
+    with ExitStack() as stack:
+        _, by_secret = stack.enter_context(single(tmp_path / "secret", secret=SECRET))
+        _, by_tls = stack.enter_context(single(tmp_path / "tls", tls=certificates.good))
+        foreign = certificates.issue("foreign", "127.0.0.1", by=type(certificates.authority)())
+        for address, how in [
+            (by_secret, {}),
+            (by_secret, {"secret": "another secret"}),
+            (by_secret, {"tls": certificates.good}),
+            (by_tls, {}),
+            (by_tls, {"secret": SECRET}),
+            (by_tls, {"tls": foreign}),
+        ]:
+            with pytest.raises(SecurityError, match=address):
+                connect(address, **how)
+    assert not [body for body in sent if body[1] != msg.Connect.__struct_config__.tag]
+
+
+def test_a_process_cannot_make_the_node_write_a_file(tmp_path):
+    with single(tmp_path / "n") as (_, address), connect(address) as d:
+        link = link_of(copy_of(d))
+        replies = []
+        request = lambda number: msg.MakeBackup(number, str(tmp_path / "backup"))  # noqa: E731
+        wait_until(lambda: copy_of(d).call_and_wait(lambda: link.request(request, replies.append)), "it is sent")
+        wait_until(lambda: bool(replies), "the node has closed the connection")
+        assert replies == [None] and not (tmp_path / "backup").exists()
+
+
+@pytest.mark.parametrize("addresses", ["", " , ", [], None, 7000, "no-port", ["127.0.0.1:1", 2], b"127.0.0.1:1"])
+def test_invalid_addresses(addresses):
+    with pytest.raises(ValueError, match="addresses"):
+        connect(addresses)
+
+
+def test_errors_name_each_address():
+    one, two = free_addresses(2)
+    with pytest.raises(ReplidictError, match=f"within 0.5 s.*{one}: .*; {two}: "):
+        connect(f"{one}, {two}", timeout=0.5)
+
+
+def test_failover_to_members_that_it_has_learned(tmp_path):
+    """Locks and watches carry on, and a backup is written by the process itself."""
+    with cluster(tmp_path, options=QUICK, timeout=LONG) as (first, second, _):
+        addresses = [*free_addresses(1), first.status().address.replace("127.0.0.1", "localhost")]
+        with connect(addresses, **credentials()) as d, d.watch() as watch, d.lock("job", ttl=LONG) as held:
+            d["a"] = 1
+            first.close()
+            assert d.set("a", 2, fence=held) == 2
+            assert [watch.next(LONG).events[0].value for _ in range(2)] == [1, 2]
+            assert not second.lock("job").acquire(False)
+            made = d.backup(tmp_path / "backup")
+            assert (made.keys, made.revision, made.size) == (1, 2, made.path.stat().st_size)
+            with pytest.raises(FileExistsError):
+                d.backup(tmp_path / "backup")
+
+
+def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
+    """Its lock stays held."""
+    monkeypatch.setattr(way_back, "TRIAL", 0.0)
+    monkeypatch.setattr(way_back, "BETWEEN_TRIALS", (0.0, 0.0))
+    monkeypatch.setattr(way_back, "PROMPT", LONG)
+    monkeypatch.setattr("replidict.client.network_link.AVOID_IF_SLOW", 0.0)  # for a busy machine
+    with cluster(tmp_path, options=QUICK, timeout=LONG, secret=SECRET) as (first, *_):
+        home = first.status().address
+        token = first.create_token("program", write="")
+        with connect(home, token=token) as d, d.lock("job", ttl=LONG) as held:
+            link = link_of(copy_of(d))
+            with standing_still(first):
+                wait_until(lambda: link.address != home, "it has left", LONG)
+            wait_until(lambda: link.address == home, "it has returned", LONG)
+            d.set("done", True, fence=held)
+
+
+def test_twins_would_draw_different_ids(tmp_path):
+    """The ids of sessions, leases and lock requests don't follow from the memory of a process, or of its child."""
+    with single(tmp_path / "n") as (_, address), connect(address) as d:
+        assert isinstance(link_of(copy_of(d)).rng, random.SystemRandom)
+        assert isinstance(link_of(copy_of(d)).for_child().rng, random.SystemRandom)
+
+
+def test_closing_after_a_lost_connection_leaves_no_session(tmp_path):
+    """The old session is closed from a new one, which must be closed too."""
+    with single(tmp_path / "n") as (node, address):
+        with connect(address) as d:
+            d["a"] = 1
+            copy_of(d).call_and_wait(partial(link_of(copy_of(d)).move_on, "the test says so"))
+            d.barrier()
+        wait_until(lambda: not node_of(node).machine.sessions, "all sessions are closed")
+
+
+def test_a_process_reports_the_failure_tolerance(tmp_path):
+    """It has the figure of its node, and 0 without one."""
+    with cluster(tmp_path) as nodes, connect([nodes[0].status().address], **credentials()) as d:
+        wait_until(lambda: d.status().failure_tolerance == 1, "one voter can be lost")
+        for node in nodes:
+            node.close()
+        wait_until(lambda: d.status().failure_tolerance == 0, "none can be lost")
+
+
+def test_a_process_removes_its_own_node(tmp_path):
+    with cluster(tmp_path, options=QUICK, timeout=LONG) as nodes:
+        address = next(node for node in nodes if node is not leader_of(nodes)).status().address
+        with connect(address, **credentials()) as d:
+            d["a"] = 1
+            d.remove_peer(address)
+            assert address not in [member.address for member in d.members()]
+
+
+@pytest.mark.parametrize("change", ["restart", "wipe", "restore", "recover"])
+def test_another_cluster_at_the_same_address(tmp_path, change):
+    """A process survives a restart of its cluster. If the cluster is another one now, the process stops."""
+    path = tmp_path / "n"
+    stopped = []
+    with ExitStack() as stack:
+        with single(path) as (node, address):
+            d = stack.enter_context(connect(address))
+            d.on_stop(stopped.append)
+            d["a"] = 1
+            node.backup(tmp_path / "backup")
+        if change in ("wipe", "restore"):
+            shutil.rmtree(path)
+        if change == "restore":
+            ReplicatedDict.restore(tmp_path / "backup", path, address=address)
+        if change == "recover":
+            with survivors(path, []) as found:
+                found.recover()
+        node, _ = stack.enter_context(single(path, address))
+        if change == "restart":
+            assert d.increment("a") == 2
+            return
+        with pytest.raises(StorageError, match=r"another cluster.*connect again"):
+            d["b"] = 1
+        wait_until(lambda: bool(stopped), "on_stop was called")
+        assert "b" not in node
+
+
+@pytest.mark.parametrize("writes", [0, 40], ids=["shorter log", "longer log"])
+@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
+def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
+    """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
+    path = tmp_path / "n"
+    [address, elsewhere] = free_addresses(2)
+    with single(path, address) as (node, _):
+        node["a"] = 0
+    shutil.copytree(path, tmp_path / "old")
+    with single(tmp_path / "old", address, listen=elsewhere) as (node, _):
+        for number in range(writes):
+            node["b"] = number
+    serving = partial(served if how == "attach" else ReplicatedDict, path, address=address)
+    with ExitStack() as stack:
+        with serving():
+            d = stack.enter_context(connect(address) if how == "connect" else ReplicatedDict.attach(path, timeout=LONG))
+            d.on_stop((stopped := []).append)
+            for number in range(20):
+                d["a"] = number
+        shutil.rmtree(path)
+        (tmp_path / "old").rename(path)
+        stack.enter_context(serving())
+        wait_until(lambda: bool(stopped), "the process has stopped")
+        assert "has lost writes that this process has seen" in str(stopped[0])
+
+
+@pytest.mark.parametrize("how", ["member", "connect", "share"])
+def test_a_closed_dict_leaves_no_session(tmp_path, how):
+    """A session would keep the values that its process has popped last."""
+    [address] = free_addresses(1)
+    open_node = partial(ReplicatedDict, tmp_path / "n", address=address, timeout=LONG, share=how == "share")
+    with open_node() as node, connect(address) if how == "connect" else nullcontext(node) as d:
+        d["task"] = "private"
+        assert d.pop("task") == "private"
+    with open_node(share=False) as node:
+        node.barrier()
+        assert node_of(node).machine.sessions == {}
+
+
+def test_a_session_that_is_opened_twice(tmp_path, monkeypatch):
+    """Every command arrives twice, as it may after a failover. The spare session is closed."""
+    with single(tmp_path / "n") as (_, address), connect(address) as d:
+        link = link_of(copy_of(d))
+        send = link.send
+        monkeypatch.setattr(link, "send", lambda command: send(command) and send(command))
+        assert [d.increment("n"), d.increment("n")] == [1, 2]
+        assert len(copy_of(d).machine.sessions) == 1
+
+
+@ONLY_POSIX
+def test_a_killed_attached_process_leaves_no_session(tmp_path):
+    with served(tmp_path / "n") as node, worker(tmp_path / "n") as other:
+        other.do(count, "n", 1)
+        sessions = node_of(node).machine.sessions
+        [session] = sessions
+        other.kill()
+        wait_until(lambda: session not in sessions, "the node has closed the session")
+
+
+def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
+    """No command that the process sends on its main connection arrives any more, but its lease is renewed."""
+    monkeypatch.setattr(leases, "RENEW_AFTER", 0.001)
+    monkeypatch.setattr(leases, "OVERDUE_AFTER", 0.001)
+    with single(tmp_path / "n", secret=SECRET) as (_, address), connect(address, secret=SECRET) as d:
+        copy = copy_of(d)
+        lease, _ = copy.leases.ask(LONG)
+        wait_until(lambda: lease.granted, "the lease is granted")
+        copy.call_and_wait(lambda: monkeypatch.setattr(link_of(copy), "send", lambda command: True))
+        stuck_at = copy.clock()
+        wait_until(lambda: lease.counts_from > stuck_at, "the lease is renewed")
+
+
+def test_connect_needs_level_4(tmp_path, monkeypatch):
+    monkeypatch.setattr("replidict.node.feature_level.THIS", Release(3, "0.3.0"))
+    monkeypatch.setattr("replidict.node.feature_level.OLDEST", Release(3, "0.3.0"))
+    with single(tmp_path / "n") as (node, address):
+        node["a"] = 1
+        with pytest.raises(ReplidictError, match="connect needs feature level 4, and its cluster has level 3"):
+            connect(address, timeout=3.0)
+
+
+def test_a_majority_is_not_needed_to_read(tmp_path):
+    with cluster(tmp_path, options=QUICK, timeout=LONG) as (first, *others):
+        first["a"] = 1
+        for other in others:
+            other.close()
+        with connect(first.status().address, **credentials()) as d:
+            assert d["a"] == 1
+            with pytest.raises(replidict.ReadTimeout):
+                d.get("a", linearizable=True, timeout=0.2)
+
+
+def test_processes_are_counted_apart_from_other_clients(tmp_path, monkeypatch):
+    monkeypatch.setattr(admission, "CLIENTS_MAX", 1)
+    with single(tmp_path / "n") as (node, address), client_of(node) as client, connect(address), connect(address):
+        assert len(served_by(node)) == 2
+        assert client.request(GetStatusRequest).status.address == address
+
+
+def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):
+    """Writes go on, and the node lets go of the process after a while. It catches up when it runs again."""
+    with single(tmp_path / "n", options=replace(QUICK, log_retain=10)) as (node, address), connect(address) as d:
+        with standing_still(d):
+            [process] = served_by(node)
+            for number in range(300):
+                node["k"] = number, bytes(100_000)
+            queued = process.connection._connection.queued
+            assert 0 < queued < process_connections.FULL_BYTES + 2 * log_feed.CHUNK_BYTES
+            monkeypatch.setattr(tcp_transport, "PROCESS_SILENCE", 0.0)
+            wait_until(lambda: not served_by(node), "the node has disconnected the process")
+            monkeypatch.undo()
+        assert d.get("k", linearizable=True)[0] == 299
+
+
+def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent):
+    """However fast the process reads, the node takes a step between any two chunks."""
+    monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
+    with single(tmp_path / "n") as (node, address):
+        node.update(dict.fromkeys(range(20)))
+        raft_node = node_of(node)
+        raft_node.call_and_wait(lambda: setattr(raft_node, "after_step", (lambda: sent.append(b"step"),)))
+        with connect(address) as d:
+            assert len(d) == 20
+    order = "".join("." if body == b"step" else "R" for body in sent if body == b"step" or body[:2] == b"\x93\x04")
+    assert order.count("R") == 21 and "RR" not in order
+
+
+@ONLY_POSIX
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_has_its_own_connection(tmp_path):
+    """It shares neither the session nor the locks of its parent."""
+    with single(tmp_path / "n") as (_, address), connect(address) as d, d.lock("job", ttl=LONG) as held:
+        d["n"] = 1
+        if (child := os.fork()) == 0:
+            try:
+                os._exit(0 if d["n"] == 1 and d.increment("n") == 2 and not d.lock("job").acquire(False) else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+        assert d.increment("n") == 3
+        d.set("done", True, fence=held)
+
+
+@ONLY_POSIX
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
+    """As `connect` does, it doesn't give up on a download that takes longer than the timeout."""
+    monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
+    with single(tmp_path / "n") as (node, address), connect(address) as d:
+        node.update(dict.fromkeys(range(3)))
+        if (child := os.fork()) == 0:
+            try:
+                copy = copy_of(d)
+                late = [0.0]
+                handle = copy.on_message
+                copy.clock = lambda: late[0]
+
+                def on_message(message):
+                    if isinstance(message, msg.Rows):
+                        late[0] += 10 * LONG
+                        time.sleep(0.1)
+                    handle(message)
+
+                copy.on_message = on_message
+                os._exit(0 if len(d) == 3 else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("how", ["connect", "attach", "join"])
+def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
+    """The port accepts connections but never answers. Without the cancellation, each call would wait for an hour."""
+    silent, own = free_addresses(2)
+    opening = {
+        "connect": lambda: replidict.aio.connect(silent, timeout=3600),
+        "attach": lambda: replidict.aio.attach(tmp_path, timeout=3600),
+        "join": lambda: replidict.aio.open(tmp_path, address=own, join=silent, timeout=3600),
+    }[how]
+    with socket.create_server(split_address(silent)), pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(opening(), 0.3))
+    assert is_free(tmp_path)
+
+
+def test_asyncio(tmp_path):
+    """`aio.connect` can be awaited, or used with `async with`."""
+
+    async def use(address):
+        a = await replidict.aio.connect(address, timeout=LONG)
+        await a.set("k", 1)
+        async with replidict.aio.connect([address], timeout=LONG) as other:
+            assert other["k"] == 1
+        await a.close()
+        for closed in (a, other):
+            with pytest.raises(ClosedError):
+                await closed.set("k", 2)
+
+    with single(tmp_path / "n") as (_, address):
+        asyncio.run(use(address))

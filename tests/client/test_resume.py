@@ -1,0 +1,219 @@
+"""A partial copy that reconnects gets only what has changed, and follows the updates of its token."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from replidict import AccessDenied, Options, ReplicatedDict
+from replidict.client.partial_copy import PartialCopy
+from replidict.messages import copy_messages as msg
+from replidict.messages.effects import Row, decode_effects
+from replidict.node import deadline_history
+from replidict.node.serving.effect_feed import EffectFeed
+from tests.support.clusters import free_addresses, standing_still, wait_until
+from tests.support.command import run
+from tests.support.internals import copy_of
+from tests.support.wire import SECRET
+
+
+@pytest.fixture
+def open_node(tmp_path):
+    [address] = free_addresses(1)
+    options = Options(history_entries=20)
+    return lambda secret=SECRET: ReplicatedDict(tmp_path, address=address, secret=secret, timeout=60, options=options)
+
+
+@pytest.fixture
+def node(open_node):
+    with open_node() as node:
+        node.update({"shop/a": 1, "flags/a": 1, "shop/b": 1, "shop/c": 1, "shop/d": 1})
+        yield node
+
+
+@pytest.fixture
+def connect(node):
+    token = node.create_token("shop", write="shop/")
+    address = node.status().address
+    return lambda: ReplicatedDict.connect(address, token=token, timeout=60)
+
+
+@pytest.fixture
+def d(connect):
+    with connect() as d:
+        yield d
+
+
+@pytest.fixture
+def values(d, monkeypatch):
+    """The values that the process is sent for its copy."""
+    found = []
+    on_message = copy_of(d).on_message
+
+    def record(message):
+        effects = decode_effects(message.effects) if isinstance(message, msg.Effects) else []
+        found.extend(each.value for each in effects if isinstance(each, Row) and each.value)
+        on_message(message)
+
+    monkeypatch.setattr(copy_of(d), "on_message", record)
+    return found
+
+
+@contextmanager
+def away(d):
+    """Let the process miss what happens in the block, and then lose its connection."""
+    with standing_still(d):
+        copy_of(d).link.move_on("a test")
+        yield
+
+
+def test_only_changes_are_sent(node, d, values):
+    """That includes new deadlines, which make no revision. The keys of a lease still end with it."""
+    with node.lease(600) as lease:
+        node.set("shop/leased", 1, lease=lease)
+        d.barrier()
+        values.clear()
+        with away(d):
+            node["shop/a"] = 2
+            node["flags/b"] = 2
+            del node["shop/b"]
+            node.expire("shop/c", 3600)
+        d.barrier()
+        assert [*d.items()] == [("shop/a", 2), ("shop/c", 1), ("shop/d", 1), ("shop/leased", 1)]
+        assert 3000 < d.ttl("shop/c") < 3601 and 300 < d.ttl("shop/leased") < 601
+    assert d.get("shop/leased", linearizable=True) is None and len(values) == 1
+
+
+def test_a_restart_of_the_node_costs_nothing(node, open_node, d, values):
+    """Not even if its last writes didn't concern the process."""
+    node["flags/b"] = 2
+    node.close()
+    with open_node():
+        d.barrier()
+        assert (len(d), values) == (4, [])
+
+
+@pytest.mark.parametrize("forgotten", ["changes", "deadlines"])
+def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypatch, forgotten):
+    """The copy is correct either way."""
+    monkeypatch.setattr(deadline_history, "MAX_BYTES", 0 if forgotten == "deadlines" else 1000)
+    with away(d):
+        del node["shop/a"]
+        node.expire("shop/c", 3600)
+        for number in range(30 if forgotten == "changes" else 0):
+            node["flags/a"] = number
+    d.barrier()
+    assert len(d) == len(values) == 3 and d.ttl("shop/c") > 3000
+
+
+@pytest.mark.parametrize("meanwhile", [standing_still, away])
+def test_a_running_program_gets_added_rights(node, d, values, meanwhile):
+    """It keeps its locks, jobs and watches, and downloads only the new keys."""
+    d.queue("shop/jobs/").put("job")
+    with d.lock("shop/lock") as held, d.queue("shop/jobs/").get(), d.watch() as watch:
+        values.clear()
+        with meanwhile(d):
+            node.update_token("shop", write=["shop/", "flags/"])
+        wait_until(lambda: "flags/a" in [*d], "it has the new keys")
+        assert [*d][:3] == ["shop/a", "flags/a", "shop/b"] and len(values) == 1
+        d.set("flags/b", 2, fence=held)
+        assert watch.next(60).events[0].key == "flags/b"
+
+
+@pytest.mark.parametrize("meanwhile", [standing_still, away])
+def test_a_program_stops_if_a_right_is_taken_away(node, d, connect, meanwhile):
+    """That holds even if the right is given back at once. The same token can connect again."""
+    with meanwhile(d):
+        node.update_token("shop", read="shop/", write=[])
+        node.update_token("shop", write="shop/")
+    with pytest.raises(AccessDenied, match="'shop' has lost some of its rights: connect again"):
+        d.barrier()
+    with connect() as again:
+        again["shop/a"] = 2
+
+
+def test_only_what_is_given_changes(node, connect):
+    """The command can also remove prefixes and the expiry."""
+
+    def update(*arguments):
+        return run(node, "token", "update", *arguments, REPLIDICT_SECRET=SECRET)
+
+    node.update_token("shop", ttl=3600)
+    node.sub("team/").update_token("shop", read="flags/")
+    [info] = node.tokens()
+    assert (info.read, info.write, info.ttl > 3000) == (("team/flags/",), ("shop/",), True)
+    assert "a/ b/" in update("shop", "--write", "a/", "--write", "b/", "--unset", "ttl", "--unset", "read").stdout
+    assert [(info.read, info.write, info.ttl) for info in node.tokens()] == [((), ("a/", "b/"), None)]
+    assert "there is no token 'shpo'" in update("shpo", "--ttl", "1").stderr
+    assert update("shop").exit_code == update("shop", "--ttl", "1", "--unset", "ttl").exit_code == 2
+    with pytest.raises(KeyError, match="shpo"):
+        node.update_token("shpo", ttl=1)
+
+
+def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
+    """It does so while the node still accepts that secret, and when it no longer does."""
+    with ReplicatedDict.connect(node.status().address, secret=SECRET, timeout=60) as d:
+        node.close()
+        with open_node("the new secret"):
+            wait_until(lambda: d.status().old_secret and "different secrets" in caplog.text, "it is refused")
+        with open_node([SECRET, "the new secret"]):
+            d.barrier()
+            assert not d.status().old_secret
+        with open_node(["the new secret", SECRET]):
+            wait_until(lambda: d.status().old_secret and "is not its first" in caplog.text, "it has warned")
+
+
+@pytest.mark.parametrize("scanner", ["token", "secret"])
+def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
+    """Once it has lost a few times, a token's transactions that write under its prefix wait. Others don't."""
+    orders = []
+
+    def add_up(t):
+        total = len([*t.scan("shop/orders/")])
+        web.barrier()
+        orders.append(order := pool.submit(web.transact, lambda t: t.set(f"shop/orders/{total}", 1)))
+        wait_until(lambda: order.done() or node.status().waiting, "the order is taken, or waits")
+        web.transact(lambda t: t.set("shop/other", total), attempts=2)
+        t["shop/total"] = total
+
+    with connect() as web, ThreadPoolExecutor() as pool:
+        (d if scanner == "token" else node).transact(add_up, attempts=6)
+    assert not any(order.exception() for order in orders)
+
+
+def test_a_transaction_does_not_search_other_locks(node):
+    """Each one looks for the locks of prefixes, and a dict may have a lock for every customer."""
+    with node.lock("customer/1"):
+        assert not copy_of(node).lock_names
+
+
+def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
+    """The lock outlives its ttl while the first update of a new connection is held up."""
+    with d.lock("shop/lock", ttl=4) as held:
+        with monkeypatch.context() as stalled:
+            with away(d):
+                stalled.setattr(EffectFeed, "_has_room", lambda self: False)
+            node.set("timer", 1, ttl=5)
+            wait_until(lambda: "timer" not in node, "the ttl has passed")
+        d.set("shop/a", 2, fence=held)
+        assert not held.lost.is_set()
+
+
+@pytest.mark.parametrize("write", [["shop/", "flags/"], ["flags/"]], ids=["widened", "narrowed"])
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, write, moves):
+    """Its first update still has the rights from before the token was updated."""
+    token = node.create_token("shop", write="shop/")
+    take_rights = PartialCopy._take_rights
+
+    def catch_up(copy):
+        if not copy.has_state:
+            pool.submit(node.update_token, "shop", write=write).result()
+            if moves:
+                copy.link.connection.close()
+        return take_rights(copy)
+
+    monkeypatch.setattr(PartialCopy, "_take_rights", catch_up)
+    address = node.status().address
+    with ThreadPoolExecutor() as pool, ReplicatedDict.connect(address, token=token, copy="flags/", timeout=60) as d:
+        assert d.sub("flags/").snapshot() == {"a": 1} and d.set("flags/b", 1)

@@ -1,0 +1,398 @@
+"""The state machine keeps access tokens, and lets their sessions touch only what the token allows."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextvars import copy_context
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from msgspec.structs import replace
+
+from replidict.fsm import commands as cmd
+from replidict.fsm import outcomes, queues
+from replidict.fsm.access import guard
+from replidict.fsm.access.rights import Access, Touch, lock_of
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Refusal
+from replidict.fsm.queues import key_of
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.runtime.long_work import on_long_work
+from tests.support.state_machine import NONCE, apply_next, batch, do, opened, perform, reloaded, results
+from tests.support.token_holder import Generator
+
+APP = cmd.CreateToken("app", "id", b"verifier", ("flags/",), ("own/",), None)
+LEASE = 101
+"""The lease of a program without a token."""
+
+HOLDS = 102
+"""Its request that holds a lock."""
+
+HAS_JOB = 103
+"""Its request that has a job."""
+
+WAITS = 104
+"""Its request that waits."""
+
+
+def put(key, value=1):
+    return cmd.Put(encode_key(key), encode(value))
+
+
+def acquire(name, request, lease):
+    return cmd.Acquire(name, request, lease, False, 0, True, "holder", "")
+
+
+class Session:
+    """A session of a token."""
+
+    def __init__(self, machine, token_id="id"):
+        self.machine = machine
+        self.number = apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, token_id))).session
+        self.sequence = 0
+
+    def __call__(self, *operations):
+        """Apply a batch that acknowledges nothing."""
+        self.sequence += 1
+        return results(self.machine, batch(self.sequence, *operations, session=self.number))
+
+
+def with_token(token=APP):
+    machine = opened()
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(5)))
+    assert do(machine, token) is True
+    return machine
+
+
+@pytest.fixture
+def machine():
+    return with_token()
+
+
+def is_denied(result):
+    return isinstance(result, str) and result.startswith("AccessDenied: the token 'app' ")
+
+
+def test_what_a_token_may_see_under_a_prefix():
+    """The prefixes are sorted and don't overlap, and "" alone covers keys that are not str."""
+    access = Access("app", ("a/b/", "c/"), ("a/", "c/d/"))
+    assert [access.visible(prefix) for prefix in ("", "a/b/c", "c", "x")] == [("a/", "c/"), ("a/b/c",), ("c/",), ()]
+    assert not access.may_read(7) and Access("app", ("",), ()).may_read(7)
+
+
+@pytest.mark.parametrize("prefix", ["own/", "it's\\\n\x00\u200b\U000e0001\"/", "long/" * 20])
+def test_the_lock_of_a_transaction_counts_as_its_key(prefix):
+    """Its name doesn't matter, even for a token whose prefix is the beginning of that name."""
+    access = Access("app", ("flags/",), (prefix, "replidict."))
+    assert access.allows(Touch("lock", lock_of(prefix + "a")))
+    for name in (lock_of("other/a"), lock_of("flags/a"), lock_of(prefix[:3]), lock_of(7), "replidict.transact"):
+        assert not access.allows(Touch("lock", name))
+
+
+def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
+    """A transaction is refused whole."""
+    mixed = cmd.Transact([], [put("own/b"), cmd.Expiring(put("flags/b"), 1000, None)])
+    first, refused, last = Session(machine)(put("own/a"), mixed, put("own/c"))
+    assert (first, last, [*machine.items]) == (1, 2, ["own/a", "own/c"])
+    assert refused == "AccessDenied: the token 'app' may not write the key 'flags/b'"
+
+
+@pytest.mark.parametrize("kind", [int, Decimal, lambda n: (n,), lambda n: UUID(int=n), lambda n: frozenset([n])])
+def test_a_token_cannot_choose_keys_that_collide(kind):
+    """They would make each lookup, and each copy of the map, compare all of them: on every member, and for good."""
+    machine = with_token(replace(APP, write=("",)))
+    keys = [kind(n * sys.hash_info.modulus) for n in range(200)]
+    assert len({*map(hash, keys)}) == 1
+    assert Session(machine)(cmd.Update([(encode_key(key), encode(1)) for key in keys])) == [1]
+    assert len({*map(hash, machine.items)}) > 190
+    copied = machine.copy()
+    assert [*copied] == keys and copied[keys[7]].key == encode_key(keys[7]) and not isinstance(copied, dict)
+
+
+def test_a_node_takes_a_break_after_much_work_for_a_token(machine):
+    """Otherwise it would apply hundreds of entries that change nothing in one step, without a heartbeat."""
+    session = Session(machine)
+    signs = []
+    looks = cmd.Transact([(encode_key(f"own/{n}"), None) for n in range(300)], [])
+    context = copy_context()
+    context.run(on_long_work.set, lambda: signs.append(1))
+    for _ in range(10):
+        assert not machine.has_many_changes
+        context.run(session, looks)
+    assert machine.has_many_changes and signs
+    machine.take_changes()
+    assert not machine.has_many_changes
+
+
+def test_a_batch_adds_to_only_a_few_huge_numbers(machine, monkeypatch):
+    """Increments that fail count too. Thousands fit in a batch, and each would decode megabytes."""
+    monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 25_000)
+    perform(machine, put("own/huge", 2**80_000), put("own/small"))
+    huge, small = (cmd.Increment(encode_key(key), encode(0.5), encode(0)) for key in ("own/huge", "own/small"))
+    first, second, refused, last = Session(machine)(huge, huge, huge, small)
+    assert (first, second, last) == (False, False, encode(1.5)) and is_denied(refused)
+
+
+def test_a_range_counts_only_what_may_be_read(machine):
+    """Otherwise a transaction could find out how many other keys there are, and would never commit after a scan."""
+    perform(machine, put("own/a"), put("other/a"), put("other/b"))
+
+    def after_scan(count, newest):
+        return cmd.TransactUnder([], [put("own/b")], ranges=[(KeyRange("o"), count, newest)], read_at=0)
+
+    assert Session(machine)(after_scan(3, 3), after_scan(1, 1)) == [[], 4]
+
+
+def others_state(machine):
+    """Let a program without a token hold a lock and a job, and wait for another job, all under the token's prefix."""
+    perform(
+        machine,
+        cmd.OpenLease(LEASE, 10**9),
+        acquire("own/lock", HOLDS, LEASE),
+        cmd.PutJob("own/jobs/", encode(1), 0, 0),
+        cmd.TakeJob("own/jobs/", HAS_JOB, LEASE, True),
+        cmd.TakeJob("own/jobs/", WAITS, LEASE, True),
+    )
+    machine.take_changes()
+    return dict(machine.system_rows)
+
+
+def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine):
+    """Not even under its own prefix, and neither can one token use another's."""
+    do(machine, cmd.CreateToken("second", "id2", b"", (), ("own/",), None))
+    second = Session(machine, "id2")
+    session = Session(machine)
+    assert second(cmd.OpenLease(7, 1000)) == session(cmd.OpenLease(1, 1000)) == [True]
+    before = others_state(machine)
+    apply_next(machine, cmd.encode(cmd.Tick(0)))
+    ignored = [cmd.ReleaseLock("own/lock", HOLDS), cmd.CloseSession(1), cmd.CloseSession(second.number)]
+    ignored += [cmd.GiveBackJob(HAS_JOB, 0), cmd.EndAttempt(WAITS, 0), cmd.StartJob(HAS_JOB, 1, 1)]
+    ignored += [cmd.PassJob(HAS_JOB, 0, "no", 1)]
+    assert session(*ignored, cmd.RenewLeases([LEASE, 7]), cmd.EndLeases([LEASE, 7])) == [None] * len(ignored) + [0, 0]
+    finish = cmd.FinishJob(encode_key(key_of("own/jobs/", 1)), HAS_JOB)
+    taken = [cmd.OpenLease(LEASE, 1), cmd.OpenLease(7, 1), acquire("own/lock", HOLDS, 1), finish]
+    assert all(map(is_denied, session(*taken, cmd.Transact([], [finish]), cmd.TakeJob("own/q/", HAS_JOB, 1, True))))
+    lost = session(
+        cmd.Expiring(put("own/a"), None, LEASE), acquire("own/b", 5, 7), cmd.TakeJob("own/q/", 5, LEASE, True)
+    )
+    assert [each.partition(":")[0] for each in lost] == ["LeaseLost"] * 3
+    machine.take_changes()
+    assert machine.system_rows == before and {1, second.number} <= machine.sessions.keys()
+
+
+def test_sessions_only_push_out_those_of_the_same_token(machine, monkeypatch):
+    """Sessions without a token don't push out those of tokens either."""
+    monkeypatch.setattr(guard, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
+    first = Session(machine)
+    second = Session(machine)
+    first()
+    third = Session(machine)
+    assert machine.sessions.keys() == {1, first.number, third.number} and second() is Refusal.NO_SESSION
+    plain = [apply_next(machine, cmd.encode(cmd.OpenSession(NONCE))).session for _ in range(2)]
+    assert machine.sessions.keys() == {first.number, third.number, *plain}
+
+
+@pytest.mark.parametrize("how", ["revoked", "expired"])
+def test_a_token_ends_with_one_entry(how):
+    """Its sessions are closed, it gets no new ones, and its leases end soon. All of that survives a snapshot."""
+    machine = with_token(cmd.CreateToken("app", "id", b"", (), ("own/",), 5000))
+    session = Session(machine)
+    assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
+    machine.take_changes()
+    machine = reloaded(machine)
+    session.machine = machine
+    apply_next(machine, cmd.encode(cmd.Tick(4999)))
+    assert session(put("own/a")) == [1] and do(machine, cmd.AsToken("id", put("own/b"))) == 2
+    if how == "revoked":
+        assert perform(machine, cmd.RevokeToken("app"), cmd.RevokeToken("app")) == [True, False]
+    else:
+        apply_next(machine, cmd.encode(cmd.Tick(5000)))
+    assert session(put("own/c")) is Refusal.NO_SESSION
+    assert do(machine, cmd.AsToken("id", put("own/c"))).startswith("AccessDenied")
+    assert apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "id"))) is None
+    assert "own/lock" in machine.coordination.locks.by_name, "its holder may not have heard of it yet"
+    apply_next(machine, cmd.encode(cmd.Tick(5000 + guard.LEASES_END_WITHIN)))
+    machine.take_changes()
+    assert machine.system_rows.keys() == {"level", "clock", "token"} and not machine.coordination.clock.deadlines
+
+
+def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
+    """A new session can't keep the old locks. With only more rights or a new ttl, all stay. Snapshots agree."""
+    session = Session(machine)
+    assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
+    assert do(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
+    assert session(put("flags/a"), cmd.RenewLeases([1])) == [1, 1]
+    do(machine, cmd.UpdateToken("app", None, ("flags/",), False, None))
+    machine.take_changes()
+    for each in (reloaded(machine), machine):
+        assert session.number not in each.sessions and each.coordination.tokens.by_id["id"].generation == 1
+        assert Session(each)(cmd.RenewLeases([1]), put("flags/b")) == [0, 2]
+        apply_next(each, cmd.encode(cmd.Tick(guard.LEASES_END_WITHIN)))
+        assert not each.coordination.locks.by_name and each.coordination.tokens.by_id
+        apply_next(each, cmd.encode(cmd.Tick(60_000)))
+        assert not each.coordination.tokens.by_id
+
+
+def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
+    """A restored dict has lost its sessions, and numbers them anew."""
+    number = Session(machine).number
+    machine.take_changes()
+    machine.sessions = {}
+    machine.applied_index = number - 1
+    restored = reloaded(machine)
+    assert apply_next(restored, cmd.encode(cmd.OpenSession(NONCE))).session == number
+    assert results(restored, batch(1, put("other/a"), session=number)) == [1]
+
+
+def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
+    """The limits hold within a batch and across batches."""
+    for name in ("LEASES_MAX", "REQUESTS_MAX", "SERIES_MAX"):
+        monkeypatch.setattr(guard, name, 3)
+    session = Session(machine)
+    for make in (
+        lambda n: cmd.OpenLease(n, 1000),
+        lambda n: acquire("own/lock", n, 1),
+        lambda n: cmd.Append(f"own/{n}/", encode(1), None),
+    ):
+        found = session(make(1), make(2)) + session(make(3), make(4)) + session(make(5))
+        assert [*map(is_denied, found)] == [False, False, False, True, True]
+
+
+def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
+    """All requests for a lock are in one row, which each change writes again."""
+    monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 2)
+    session = Session(machine)
+    long = "own/" + "x" * guard.SHORT_REQUEST_BYTES
+    session(cmd.OpenLease(1, 1000))
+    found = session(*(acquire(long, n, 1) for n in (1, 2, 3)), acquire("own/short", 4, 1))
+    assert [*map(is_denied, found)] == [False, False, True, False]
+
+
+def test_unacknowledged_results_are_limited(machine, monkeypatch):
+    """This holds for one batch, for one session, and for all sessions of a token."""
+    monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 10_000)
+    large = cmd.SetDefault(encode_key("own/a"), encode(b"x" * 3000))
+    sessions = [Session(machine) for _ in range(5)]
+    assert sessions[0](*[large] * 6)[3:] == [large.value, guard.TOO_MANY_RESULTS, guard.TOO_MANY_RESULTS]
+    for session in sessions * 5:
+        session(large)
+        kept = sum(guard.result_bytes(found) for each in machine.sessions.values() for _, found in each.replies)
+        assert kept <= 10_100
+    small = Session(machine)
+    for _ in range(2 * guard.REPLIES_MAX):
+        small()
+    assert len(machine.sessions[small.number].replies) == guard.REPLIES_MAX
+
+
+def test_the_gaps_of_a_stream_are_limited(machine, monkeypatch):
+    """A gap outlives the keys around it, so the size limit of the dict doesn't bound them."""
+    monkeypatch.setattr(queues, "GAPS_KEPT", 3)
+    session = Session(machine)
+    session(cmd.Append("own/s/", encode(1), None), *[put(key_of("own/s/", 10 * n)) for n in range(1, 9)])
+    assert len(machine.coordination.queues.series["own/s/"].gaps) == 3
+    assert session(cmd.Append("own/s/", encode(1), 1)) == [81]
+
+
+def test_large_values_are_compared_by_their_bytes(machine):
+    """Comparing a huge int with another kind of number would hold up every node for hours."""
+    large = b"x" * guard.COMPARED_MAX
+    swap = cmd.CompareAndSet(encode_key("own/a"), encode([1.0, large]), encode(0))
+    assert Session(machine)(put("own/a", [1, large]), swap) == [1, False] and do(machine, swap) is True
+
+
+def test_arguments_that_no_program_sends_are_refused(machine):
+    """Each would stop a node, or make one that has loaded a snapshot differ from the others."""
+    session = Session(machine)
+    value = encode(1)
+    session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
+    bad = [cmd.PutUniqueJob("own/q/", value, 0, 0, ""), cmd.TakeJob("own/q/", 0, 1, True), acquire("own/other", 2, 1)]
+    bad += [cmd.Append("own/s/", value, -1), cmd.PutJob("own/q/", value, 0, 2**64 - 1)]
+    key = encode_key("own/a")
+    bad.append(cmd.Transact([], [cmd.Delete(key), cmd.Expiring(cmd.Add(key, value), 1, None)]))
+    assert all(isinstance(each, str) for each in session(*bad))
+
+
+def test_a_transaction_can_not_multiply_a_huge_number(machine):
+    """Each short increment would take as much memory as the number."""
+    add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
+    session = Session(machine)
+    huge = put("own/n", 256**100_000)
+    assert is_denied(*session(cmd.Transact([], [huge, *[add] * 1000])))
+    assert session(cmd.Transact([], [huge, add]), cmd.Transact([], [put("own/n"), cmd.Delete(add.key)])) == [1, 2]
+    assert session(cmd.Transact([], [add] * 1000)) == [3]
+
+
+def outside(machine):
+    keys = {key: item for key, item in machine.items.items() if not (type(key) is str and key.startswith("own/"))}
+    names = {"lock:other/lock", "series:other/q/", f"lease:{LEASE}", f"waiting:{WAITS}", "access:id"}
+    names |= {f"{kind}:{item.position}" for item in keys.values() for kind in ("job", "deadline")}
+    return keys, {name: machine.system_rows.get(name) for name in names}, machine.sessions[1]
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "4"))))
+def test_random_operations(seed):
+    """Whatever a token sends, no node stops, nothing outside its prefixes changes, and its results don't depend on what
+    it may not read. A node that has loaded a snapshot stays in step."""
+    machines = [with_token(), with_token()]
+    for machine, hidden in zip(
+        machines, ([("other/a", 1), (None, 1)], [("other/a", "2"), ("other/b", 3)]), strict=True
+    ):
+        perform(
+            machine,
+            cmd.Update([(encode_key(key), encode(value)) for key, value in [*hidden, ("flags/a", 1)]]),
+            cmd.OpenLease(LEASE, 10**9),
+            acquire("other/lock", HOLDS, LEASE),
+            cmd.PutJob("other/q/", encode(hidden[0][1]), 0, 0),
+            cmd.TakeJob("other/q/", HAS_JOB, LEASE, True),
+            cmd.TakeJob("other/q/", WAITS, LEASE, True),
+        )
+        machine.take_changes()
+    before = outside(machines[0])
+    generator = Generator(seed, [LEASE, HOLDS, HAS_JOB, WAITS])
+    sessions = [*map(Session, machines)]
+    sessions.append(Session(reloaded(machines[0])))
+    sessions[2].number = sessions[0].number
+    for step in range(300):
+        if step % 25 == 0:
+            machines[0].take_changes()
+            sessions[2].machine = reloaded(machines[0], generator.random)
+        operations = [cmd.OpenLease(1, 20), generator.make(cmd.Transact)]
+        operations += [generator.make(cmd.Operation) for _ in range(8)]
+        operations = [each for each in operations if each != cmd.CloseSession(sessions[0].number)]
+        found = [session(*operations) for session in sessions]
+        assert found[0] == found[1] == found[2] and isinstance(found[0], list)
+        for session in sessions:
+            apply_next(session.machine, cmd.encode(cmd.Tick(step)))
+            session.machine.take_changes()
+        assert machines[0].digest() == sessions[2].machine.digest()
+    assert outside(machines[0]) == before and machines[0].revision > 100
+
+
+@pytest.mark.parametrize("last", [cmd.RenewLeases, cmd.EndLeases, lambda leases: acquire("own/lock", 1, leases[0])])
+def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, monkeypatch, last):
+    """A token can choose ids that share slots in a hash table, so that each lookup passes thousands of others."""
+    monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 0)  # so that the token's requests are counted
+    session = Session(machine)
+    leases = [*range(1, 6001)]
+    stretches = [set()]
+    session(*(cmd.OpenLease(lease, 60_000) for lease in leases))
+
+    class Noting(dict):
+        def __contains__(self, lease):
+            stretches[-1].add(lease)
+            return super().__contains__(lease)
+
+        def get(self, lease, default=None):
+            return self[lease] if lease in self else default  # noqa: SIM401 -- this is `get`
+
+    coordination = machine.coordination
+    coordination.leases.open = Noting(coordination.leases.open)
+    coordination.locks._of_lease = Noting()
+    context = copy_context()
+    context.run(on_long_work.set, lambda: stretches.append(set()))
+    context.run(session, last(leases))
+    assert len(set().union(*stretches)) == 6000 and max(map(len, stretches)) <= 2001

@@ -1,0 +1,296 @@
+"""Failed jobs, limits, unique names, transactions and destroying, in the state machine from feature level 4 on."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from replidict.fsm import commands as cmd
+from replidict.fsm.coordination import PIECE
+from replidict.fsm.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, TRIED_MAX, UNSEEN, WORKER_DIED, key_of
+from replidict.fsm.values.codec import encode, encode_key
+from tests.support.state_machine import Log, apply_next, perform, reloaded
+from tests.support.storage import put
+
+Q = "q/"
+VALUE = encode("x")
+TTL = 10**9
+PUT = cmd.PutJob(Q, VALUE, 0, 0)
+
+
+def new_log(level=4):
+    log = Log()
+    apply_next(log.machine, cmd.encode(cmd.RaiseLevel(level)))
+    log.perform(cmd.OpenLease(1, TTL))
+    return log
+
+
+def take(request, max_attempts=0, limit_ms=0, lease=1):
+    return cmd.TakeLimitedJob(Q, request, lease, True, max_attempts, limit_ms)
+
+
+def take_as(request, worker, max_attempts=0):
+    return cmd.TakeJobAs(Q, request, 1, True, max_attempts, 0, worker)
+
+
+def unique(name):
+    return cmd.PutUniqueJob(Q, VALUE, 0, 0, name)
+
+
+def finish(number, request):
+    return cmd.FinishJob(encode_key(key_of(Q, number)), request)
+
+
+def transaction(*entries, writes=(), checks=()):
+    return cmd.Transact(list(checks), [*writes, *map(cmd.Enqueue, entries)])
+
+
+def jobs(log):
+    """Return the state, attempts and error of each job, as a restarted node would find them."""
+    log.reload()
+    return [(job.state, job.attempts, job.error) for job in log.machine.coordination.queues.jobs.values()]
+
+
+@pytest.mark.parametrize("error", ["ValueError: no", GIVEN_BACK, WORKER_DIED, OUT_OF_TIME])
+def test_a_job_fails_after_exactly_max_attempts(error):
+    """It makes no difference how the attempts end. The job then stays until it is retried."""
+    log = new_log()
+    log.perform(PUT)
+    for attempt in (1, 2, 3):
+        log.perform(cmd.OpenLease(2, TTL))
+        assert log.perform(take(attempt, 3, 500, lease=2)) is True
+        log.tick(log.machine.coordination.clock.now + 499)
+        assert jobs(log)[0][:2] == ("running", attempt)
+        if error == OUT_OF_TIME:
+            log.tick(log.machine.coordination.clock.now + 1)
+        else:
+            ends = {GIVEN_BACK: cmd.GiveBackJob(attempt, 0), WORKER_DIED: cmd.EndLeases([2])}
+            log.perform(ends.get(error, cmd.EndAttempt(attempt, None, error)))
+        log.tick(log.machine.coordination.clock.now + 60_000)
+    assert log.perform(take(9)) is None and jobs(log) == [("failed", 3, error)]
+    assert [log.perform(cmd.RetryJob(Q, 1)) for _ in range(2)] == [True, False]
+    assert jobs(log) == [("running", 1, None)]
+
+
+def test_an_idle_worker_that_dies_uses_up_no_attempt():
+    """A job is only reserved for a waiting worker. Its attempt and its time count from the start."""
+    log = new_log()
+    log.perform(cmd.OpenLease(2, TTL))
+    for operation in (take(1, 1, 500, lease=2), take(2, 1, 500), PUT, cmd.EndLeases([2])):
+        log.perform(operation)
+        log.reload()
+    log.tick(5000)
+    assert [log.perform(cmd.StartJob(2, 1, 500)) for _ in range(2)] == [True, False]
+    log.tick(5499)
+    assert jobs(log) == [("running", 1, None)]
+    log.tick(5500)
+    assert jobs(log) == [("failed", 1, OUT_OF_TIME)]
+
+
+def holder(log):
+    """Return the request that has the only job, as a restarted node would find it."""
+    log.reload()
+    return next(iter(log.machine.coordination.queues.held), None)
+
+
+def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
+    """A worker that never passed a job on is asked first. Those that are skipped keep their place for other jobs."""
+    log = new_log(5)
+    for operation in (PUT, take(1), take_as(2, 10), take_as(3, 20), take(4), take_as(5, 20)):
+        log.perform(operation)
+    for request, worker, following in ((1, 10, 4), (4, 30, 3)):
+        assert log.perform(cmd.PassJob(request, 500, "no", worker)) is True
+        assert holder(log) == following and jobs(log) == [("running", 1, "no")]
+    log.perform(cmd.PassJob(3, 500, "nor I", 20))
+    assert jobs(log) == [("delayed", 1, "nor I")]
+    log.perform(PUT)
+    assert holder(log) == 2
+
+
+def test_ever_new_workers_do_not_pass_a_job_on_for_ever():
+    """So the list of those that have tried it is bounded, and it ends with the attempt."""
+    log = new_log(5)
+    log.perform(PUT), log.perform(take(1, 1))
+    for request in range(1, TRIED_MAX + 2):
+        log.perform(cmd.StartJob(request, 1, 0)), log.perform(take(request + 1, 1))
+        assert log.perform(cmd.PassJob(request, None, "no", request)) is True
+    assert jobs(log) == [("failed", 1, "no")]
+    assert [job.tried for job in log.machine.coordination.queues.jobs.values()] == [()]
+
+
+def test_a_late_error_does_not_replace_that_of_a_later_attempt():
+    """It is only stored while the job is as its worker has left it."""
+    log = new_log(5)
+    late = cmd.SetJobError(Q, 1, 1, "late")
+    steps = [PUT, take(1), cmd.GiveBackJob(1, 0), take(2), cmd.EndAttempt(2, 0, "second"), cmd.CancelJob(Q, 1)]
+    results = [(log.perform(step), log.perform(late))[1] for step in steps]
+    assert results == [False, False, True, False, False, False]
+
+
+def test_at_level_4_the_rows_are_those_of_its_release():
+    """Members compare digests of their rows."""
+    log = new_log()
+    for operation in (PUT, take(5, 3), take(6, 3)):
+        log.perform(operation)
+    rows = [
+        msgspec.msgpack.decode(row) for name, row in log.machine.system_rows.items() if name[:4] in ("job:", "wait")
+    ]
+    assert sorted(rows, key=len) == [[Q, 1, 1, True], [Q, 1, 0, 0, 1, 5, 1, 3, False, False, None, None]]
+
+
+def test_a_unique_name_is_free_once_its_job_has_ended():
+    """That includes a failed job, and a job that the same transaction finishes."""
+    log = new_log()
+    assert [log.perform(unique(name)) for name in "aab"] == [1, 1, 2]
+    log.perform(take(1))
+    revision = log.machine.revision
+    assert log.perform(unique("a")) == 1 and log.perform(transaction(unique("a"))) == revision
+    log.perform(transaction(unique("a"), unique("a"), writes=[finish(1, 1)]))
+    log.perform(take(2))
+    log.perform(cmd.EndAttempt(2, 0, "no", fail=True))
+    assert [log.perform(unique(name)) for name in "ab"] == [3, 4]
+    assert log.perform(cmd.RetryJob(Q, 2)) and log.perform(cmd.CancelJob(Q, 4)) and log.perform(unique("b")) == 2
+
+
+def test_entries_share_the_fate_of_their_transaction():
+    """They have the revision of its other writes. If it is refused for any reason, nothing changes."""
+    log = new_log()
+    append = cmd.Append("s/", VALUE, 2)
+    before = dict(log.machine.system_rows)
+    assert log.perform(transaction(PUT, checks=[(encode_key("k"), 7)])) == [encode_key("k")]
+    assert "LeaseLost" in log.perform(transaction(PUT, writes=[finish(1, 1)]))
+    assert "a queue, not a stream" in log.perform(transaction(PUT, cmd.Append(Q, VALUE, None), writes=[put("k", 1)]))
+    assert not log.map and log.machine.system_rows == before
+    assert log.perform(transaction(PUT, append, append, PUT, append, writes=[put("k", 1)])) == 1
+    assert sorted(log.map) == ["k", key_of(Q, 1), key_of(Q, 2), key_of("s/", 2), key_of("s/", 3)]
+    assert {item.revision for item in log.machine.items.values()} == {1}
+    assert cmd.Fenced("lock", 1, transaction(PUT)).needed_level() == 4
+
+
+def test_a_worker_cannot_finish_a_value_that_it_never_saw():
+    """If the key of a running job is overwritten, even in the same batch, the job is handed out again."""
+    for writes in ([put(key_of(Q, 1), "new")], [cmd.Update([(encode_key(key_of(Q, 1)), encode("new"))])]):
+        log = new_log()
+        assert "LeaseLost" in perform(log.machine, PUT, take(1), *writes, finish(1, 1))[-1]
+        log.machine.take_changes()
+        assert log.map == {key_of(Q, 1): "new"} and jobs(log) == [("waiting", 0, None)]
+
+
+def test_below_level_4_the_rows_are_those_of_the_previous_release():
+    """Members compare digests of their rows."""
+    log = new_log(3)
+    for operation in (PUT, *(cmd.TakeJob(Q, request, 1, True) for request in (5, 6)), put(key_of(Q, 1), "new")):
+        log.perform(operation)
+    log.perform(cmd.Append("s/", VALUE, None))
+
+    def rows(*names):
+        return [msgspec.msgpack.decode(log.machine.system_rows[name]) for name in names]
+
+    assert rows("job:1", "waiting:6", "series:s/") == [[Q, 1, 0, 0, 1, 5, 1], [Q, 1, 1], [1, 1, False, [], 0]]
+    log.perform(cmd.EndLeases([1]))
+    assert rows("job:1") == [[Q, 1, 0, 0, 1, 0, 0]]
+
+
+def test_time_limits_end_in_pieces():
+    """One `Tick` ends no more than a piece of the jobs that have run out of time."""
+    log = new_log()
+    perform(log.machine, *(each for n in range(1, PIECE + 6) for each in (PUT, take(n, 1, 500))))
+    log.machine.take_changes()
+    log.machine.take_events()
+    for failed in (PIECE, PIECE + 5):
+        log.tick(500)
+        assert len(log.machine.coordination.queues.indexes[Q].failed) == failed
+
+
+REQUESTS = st.integers(1, 4)
+NUMBERS = st.sampled_from([1, 2, 3, 4, NUMBER_LIMIT - 1])
+KEYS = NUMBERS.map(lambda number: encode_key(key_of(Q, number)))
+ENTRIES = st.builds(cmd.PutJob, st.just(Q), st.just(VALUE), st.integers(0, 1), st.sampled_from([0, 0, 5])) | st.builds(
+    unique, st.sampled_from("ab")
+)
+IMPORTS = st.builds(
+    lambda number, *state: cmd.Transact([], [put(key_of(Q, number), 1), cmd.ImportJob(Q, number, 0, *state, None)]),
+    *(NUMBERS, st.sampled_from([0, 5]), st.integers(0, 1), st.booleans(), st.sampled_from([None, "a"])),
+)
+OPERATIONS = st.one_of(
+    ENTRIES,
+    IMPORTS,
+    st.builds(take, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
+    st.builds(cmd.TakeJob, st.just(Q), REQUESTS, st.just(1), st.booleans()),
+    st.builds(cmd.StartJob, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
+    st.builds(cmd.EndAttempt, REQUESTS, st.sampled_from([None, 0, 5, UNSEEN]), st.just("e"), *[st.booleans()] * 2),
+    st.builds(take_as, REQUESTS, st.integers(1, 2), st.integers(0, 1)),
+    st.builds(cmd.PassJob, REQUESTS, st.sampled_from([None, 5]), st.just("p"), st.integers(1, 2)),
+    st.builds(cmd.SetJobError, st.just(Q), NUMBERS, st.integers(0, 1), st.just("s")),
+    st.builds(cmd.FinishJob, KEYS, REQUESTS),
+    st.builds(transaction, ENTRIES, ENTRIES, writes=st.lists(st.builds(cmd.FinishJob, KEYS, REQUESTS), max_size=2)),
+    st.builds(cmd.RetryJob, st.just(Q), NUMBERS),
+    st.builds(cmd.CancelJob, st.just(Q), NUMBERS),
+    st.builds(cmd.Put, KEYS, st.just(encode("other"))),
+    st.builds(cmd.DestroyEntries, st.just(Q), st.just(True), st.lists(NUMBERS, unique=True), st.none() | NUMBERS),
+    st.sampled_from([cmd.EndLeases([1]), cmd.OpenLease(1, TTL), cmd.DeletePrefix(Q)]),
+)  # fmt: skip
+
+
+@pytest.mark.slow
+@settings(max_examples=200)
+@given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=4), min_size=4, max_size=15))
+def test_counts_are_right_and_a_restart_changes_nothing(batches):
+    """After any operations, the counts match the jobs, and a node that restarts each time has the same state."""
+    machine = new_log(5).machine
+    restarted = new_log(5).machine
+    for now, batch in enumerate(batches):
+        assert perform(machine, *batch) == perform(restarted, *batch)
+        for each in (machine, restarted):
+            apply_next(each, cmd.encode(cmd.Tick(2 * now)))
+            each.take_changes()
+        restarted = reloaded(restarted)
+        queues = machine.coordination.queues
+        assert (machine.digest(), queues.jobs) == (restarted.digest(), restarted.coordination.queues.jobs)
+        states = Counter(job.state for job in queues.jobs.values())
+        counts = tuple(states[state] for state in ("waiting", "delayed", "running", "failed"))
+        assert (queues.indexes[Q].counts() if Q in queues.series else (0, 0, 0, 0)) == counts
+        assert not (queues.waiting and states["waiting"])
+        for name in "ab":
+            named = [job.number for job in queues.jobs.values() if job.unique == name and not job.failed]
+            assert queues.named(Q, name) == min(named, default=None)
+
+
+def steps_with(count):
+    """Return how many lines and calls it takes to count, put and take jobs in a queue with `count` jobs. Half of them
+    have failed, and would otherwise be first in line."""
+    log = new_log()
+    machine = log.machine
+    queues = log.machine.coordination.queues
+    failing = (each for _ in range(count // 2) for each in (PUT, take(1), cmd.EndAttempt(1, 0, "no", fail=True)))
+    perform(machine, *failing, *(unique(str(n)) for n in range(count // 2)))
+    perform(machine, cmd.OpenLease(1, TTL))
+    machine.take_changes()
+    machine.digest()
+    steps = 0
+
+    def trace(frame, event, argument):
+        nonlocal steps
+        steps += 1
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        counts = queues.indexes[Q].counts()
+        found = perform(machine, unique("0"), unique("new"), take(2, 3), finish(count // 2 + 1, 2))
+    finally:
+        sys.settrace(before)
+    assert counts == (count // 2, 0, 0, count // 2) and found == [count // 2 + 1, count + 1, True, True]
+    return steps
+
+
+@pytest.mark.slow
+def test_a_long_queue_costs_no_more_than_a_short_one():
+    """Counting, unique names and taking a job take the same steps with 100,000 jobs as with 100."""
+    assert steps_with(100_000) == steps_with(100)

@@ -1,0 +1,421 @@
+"""The index of keys in order: it is correct even if keys change while it is filled, and exists only if it is needed."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Iterator, Mapping
+from functools import partial
+from itertools import chain
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from replidict.fsm import commands as cmd
+from replidict.fsm import key_index, key_map, key_runs
+from replidict.fsm.key_map import KeyIndex, KeyMap
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.outcomes import Item
+from replidict.fsm.queues import key_of, number_in
+from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.local_copy import key_ranges
+from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
+from tests.support.clusters import Dict, wait_until
+from tests.support.internals import copy_of
+from tests.support.line_interrupts import interrupted
+from tests.support.state_machine import do, holding, opened, perform
+from tests.support.storage import put
+
+
+def held(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    held = machine.copy()
+    texts = sorted(key for key in held if isinstance(key, str))
+    return texts, sorted(item.key for key, item in held.items() if not isinstance(key, str))
+
+
+def indexed(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    index = machine.key_index
+    assert index is not None
+    texts = index.texts("", None, None)
+    others = index.others(None, None)
+    assert texts is not None and others is not None
+    return texts, others
+
+
+_keys = st.sampled_from(["a", "ab", "b", 1, True, (1,), None])
+_operations = st.one_of(
+    st.builds(put, _keys, st.integers(0, 3)),
+    st.builds(cmd.Delete, _keys.map(encode_key)),
+    st.builds(cmd.PopItem),
+    st.builds(lambda key: cmd.Update([(encode_key(key), encode(1)), (encode_key("z"), encode(2))]), _keys),
+    st.builds(cmd.Clear),
+    st.builds(cmd.DeletePrefix, st.sampled_from(["", "a", "b"])),
+    st.builds(lambda key: cmd.Transact([], [cmd.Delete(encode_key(key)), put("a", 1)]), _keys),
+)
+_lists = st.lists(_operations, max_size=8)
+
+
+class _Halfway(dict[Any, Any]):
+    """A copy of a map that calls a function when somebody begins to iterate."""
+
+    def __init__(self, items: Mapping[Any, Item], then: Any) -> None:
+        super().__init__(items)
+        self._then = then
+
+    def __iter__(self) -> Iterator[Any]:
+        self._then()
+        self._then = lambda: None
+        return super().__iter__()
+
+
+@given(_lists, _lists, _lists)
+def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
+    """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
+    An index that the machine dropped meanwhile is not checked, because nobody uses it."""
+    machine = holding(*before)
+    index = KeyIndex()
+    machine.key_index = index
+    early = meanwhile[:3]
+    late = meanwhile[3:]
+    perform(machine, *early)
+    index.fill(_Halfway(machine.copy(), lambda: perform(machine, *late)))
+    if machine.key_index is index:
+        assert indexed(machine) == held(machine)
+    for operation in after:
+        do(machine, operation)
+        if machine.key_index is index:
+            assert indexed(machine) == held(machine)
+
+
+@given(_lists, _lists, _lists, st.booleans())
+def test_a_large_map_is_read_while_it_changes(
+    before: list[Any], meanwhile: list[Any], late: list[Any], backwards: bool
+) -> None:
+    """Readers of a map that is too large to copy see its state at one moment, even if operations are applied between
+    any two keys that they read."""
+    machine = holding(*before)
+    expected = [(key, item) for key, item in machine.copy().items()]
+    with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
+        moment = machine.copy()
+    assert isinstance(moment, key_map.FrozenView)
+    perform(machine, *meanwhile)
+    found = []
+    with mock.patch.object(key_map, "PART", 1):
+        for pair in reversed(moment.items()) if backwards else moment.items():
+            found.append(pair)
+            if late:
+                do(machine, late.pop())
+    assert found == (expected[::-1] if backwards else expected)
+    assert [*moment.items()] == expected and [*moment] == [key for key, _ in expected] and len(moment) == len(expected)
+    assert all(moment.get(key) == item for key, item in expected)
+    del moment
+    do(machine, put("last", 1))
+    assert not machine._views, "nothing is kept once the reader is gone"
+
+
+def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copying a dict blocks all threads, so a large one is never copied."""
+
+    class Large(dict[Any, Any]):
+        def copy(self) -> dict[Any, Any]:
+            raise AssertionError("it was copied")
+
+    machine = holding(*(put(key, 1) for key in "bca"))
+    machine.items = Large(machine.items)
+    machine.readable = machine.items
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 2)
+    assert [*machine.copy()] == [key for key, _ in machine.pairs()] == ["b", "c", "a"]
+    assert [key for key, _ in pairs_in_order(machine, "", None, 2)[1]] == ["a", "b"]
+
+
+@pytest.mark.parametrize("read", [KeyMap.count, lambda machine: len(pairs_in_order(machine, "", None, None)[1])])
+def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
+    """While a command with several keys is being applied, counting or scanning the keys of a large dict waits until it
+    is done. Neither reads the whole dict."""
+    machine = holding(*(put(key, 1) for key in "abc"))
+    pairs_in_order(machine, "", None, 1)  # builds the index
+    machine.revision += 1
+    at_rest = machine._overlay({"a": None})
+
+    def finish() -> None:
+        machine.items.pop("a", None)
+        machine.readable = at_rest
+        machine.settled = machine.revision
+
+    copied = mock.Mock(side_effect=AssertionError("it was copied"))
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
+    monkeypatch.setattr(key_map, "pause", finish)
+    monkeypatch.setattr(key_ranges, "pause", finish)
+    monkeypatch.setattr(key_map.Overlay, "copy", copied)
+    monkeypatch.setattr(KeyMap, "copy", copied)
+    assert read(machine) == 2
+
+
+@pytest.mark.parametrize(("method", "read"), [("copy", lambda machine: len(machine.copy())), ("__len__", KeyMap.count)])
+def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str, read: Any) -> None:
+    """Without the GIL, a reader may copy or count the keys while a command moves them one by one. It then tries
+    again."""
+    machine = opened()
+    machine.key_index = KeyIndex()  # with an index, keys are moved one by one
+    put_in = key_map._put_in
+    halves = []
+
+    def moved(items: dict[Any, Item], key: Any, item: Item | None) -> None:
+        put_in(items, key, item)
+        halves.append({**items})
+
+    def disturbed(items: dict[Any, Item]) -> Any:
+        if not halves:
+            pairs = [(encode_key(key), encode(1)) for key in "ab"]
+            machine.show(machine.make_items("ab", pairs, [machine.revision] * 2), in_place=True)
+            return getattr(halves[0], method)()
+        return getattr(dict, method)(items)
+
+    machine.items = type("Shared", (dict,), {method: disturbed})()
+    machine.readable = machine.items
+    machine.revision += 1  # the command begins before the reader does
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
+    monkeypatch.setattr(key_map, "_put_in", moved)
+    assert (read(machine), len(halves[0])) == (2, 1)
+
+
+def test_few_keys_of_many_are_removed_by_the_index() -> None:
+    """With an index, removing a prefix does not look at all keys. The changes are in order of insertion with and
+    without it."""
+
+    class Large(dict[Any, Any]):
+        def __iter__(self) -> Any:
+            raise AssertionError("all keys were looked at")
+
+    told = []
+    for indexed_first in (False, True):
+        machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
+        if indexed_first:
+            pairs_in_order(machine, "", None, 1)
+            machine.items = Large(machine.items)
+            machine.readable = machine.items
+        machine.take_events()
+        assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
+        told.append([change.key for change in chain(*machine.take_events())])
+    assert told[0] == told[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
+
+
+def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
+    """While the keys of a prefix leave the map one by one, readers see none of them, and all others."""
+    seen = []
+
+    class Watched(dict[Any, Any]):
+        def pop(self, key: Any) -> Any:  # type: ignore[override]
+            seen.append(([key for key in ("a1", "a2", "b", None) if machine.find(key)], [*machine.readable.copy()]))
+            return super().pop(key)
+
+    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", None, "a2")]))
+    machine.items = Watched(machine.items)
+    machine.readable = machine.items
+    assert do(machine, cmd.DeletePrefix("a")) == 2
+    assert seen == [(["b", None], ["b", None])] * 2
+
+
+def test_a_snapshot_ends_the_index() -> None:
+    """Installing a snapshot replaces all keys, so it drops the index."""
+    machine = opened()
+    machine.key_index = KeyIndex()
+    machine.restore(LoadedState([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2))
+    assert machine.key_index is None and machine.settled == machine.revision == 5
+
+
+def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
+    """Writes and plain reads create no index. The first scan does, and later ones use it."""
+    d.update({"a": 1, "b": 2})
+    assert list(d) == ["a", "b"] and copy_of(d).machine.key_index is None
+    d.scan()
+    index = copy_of(d).machine.key_index
+    d["c"] = 3
+    assert d.scan("c") == [("c", 3)] and copy_of(d).machine.key_index is index
+
+
+def test_keys_of_other_types_come_last(d: Dict) -> None:
+    """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
+    them."""
+    d.update({"b": 1, 2: 1, "a": 1, (1,): 1})
+    node = copy_of(d).machine
+    others = sorted(encode_key(key) for key in (2, (1,)))
+    assert keys_in_order(node, "", None, None) == (["a", "b"], others)
+    assert keys_in_order(node, "", None, 3) == (["a", "b"], others[:1])
+    assert keys_in_order(node, "", None, 2) == (["a", "b"], [])
+    assert keys_in_order(node, "", others[0], 5) == ([], others[1:])
+    assert keys_in_order(node, "a", None, None) == (["a"], [])
+
+
+def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
+    """If an entry begins to be applied between two reads, both are repeated. The revision that is returned as surely
+    included does not count an entry that is still being applied."""
+    machine = copy_of(d).machine
+    d.increment("y")
+    before = machine.revision
+    steps = iter([1, 0, 0, 0])
+
+    def read() -> int:
+        machine.revision += next(steps)  # as if an entry began to be applied
+        return machine.revision
+
+    assert within_a_step(machine, read) == (before, before + 1)
+    machine.settled = machine.revision
+    assert within_a_step(machine, read) == (before + 1, before + 1)
+    assert d.scan("y") == [("y", 1)]
+    machine.settled -= 1  # as if an entry were being applied: the page is read from a copy, without waiting
+    assert pairs_in_order(machine, "y", None, None)[0] == before
+
+
+def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If changes keep disturbing a scan, it reads the pairs from a copy."""
+    d.update({f"k{number}": number for number in range(50)} | {1: 1})
+    texts = KeyIndex.texts
+
+    def disturbed(self: KeyIndex, *arguments: Any) -> list[str] | None:
+        found = texts(self, *arguments)
+        if self is copy_of(d).machine.key_index:
+            d["k1"] = d["k1"] + 1
+        return found
+
+    monkeypatch.setattr(KeyIndex, "texts", disturbed)
+    revision, pairs = pairs_in_order(copy_of(d).machine, "k1", "k10", 3)
+    assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision
+
+
+@given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
+def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
+    """That holds however far the sorting has got."""
+    machine = opened()
+    keys = KeyRange(prefix)
+    with mock.patch.object(key_runs, "RUN", 2):
+        for operations in rounds:
+            perform(machine, *operations)
+            machine.key_runs.advance(machine.next_position)
+            found = machine.key_runs.within(keys, 100, machine.next_position)
+            assert sorted(found, key=lambda item: item.position) == [*map(machine.items.get, keys.among(machine.items))]
+
+
+def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a queue that is never long would fill the memory."""
+    monkeypatch.setattr(key_runs, "RUN", 2)
+    machine = holding(*(put(f"kept/{number}", 1) for number in range(5)))
+    for number in range(200):
+        perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
+        while machine.key_runs.advance(machine.next_position):
+            pass
+        assert machine.key_runs.within(KeyRange(""), 3 * len(machine.items), machine.next_position) is not None
+
+
+def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It sorts new keys without being asked."""
+    monkeypatch.setattr(key_runs, "UNSORTED_MAX", key_runs.RUN)
+    d.update({"flags/a": 1} | {f"users/{number}": 1 for number in range(2 * key_runs.RUN)})
+    node = copy_of(d)
+
+    def find() -> list[Item] | None:
+        return node.machine.key_runs.within(KeyRange("flags/"), 10, node.machine.next_position)
+
+    wait_until(lambda: node.call_and_wait(find) == [node.machine.items["flags/a"]], "the keys are sorted")
+
+
+_many_keys = st.sampled_from(["a1", "a2", "a3", "a4", "a5", "b", 1])
+_moves = st.one_of(
+    st.builds(put, _many_keys, st.integers(0, 3)),
+    st.builds(put, _many_keys, st.integers(0, 3)),
+    st.builds(cmd.Delete, _many_keys.map(encode_key)),
+    st.builds(lambda key: cmd.Transact([], [cmd.Delete(encode_key(key)), put(key, 1)]), _many_keys),
+    _operations,
+)
+
+
+@given(st.lists(st.lists(_moves, max_size=4), max_size=12))
+def test_a_large_sub_dict_is_read_in_insertion_order_as_it_was(rounds: list[list[cmd.Operation]]) -> None:
+    """Its ends are known without a listing. The rest is listed later, after keys were added, removed and moved."""
+    machine = holding(put("a3", 0), put("a1", 0), put("a5", 0))
+    snapshots = []
+    with mock.patch.object(key_index, "MANY_KEYS", 1):
+        for operations in [[], *rounds]:
+            for operation in operations:
+                do(machine, operation)
+            under = KeyRange("a").among(machine.items)
+            snapshots.append((items_under(machine, "a"), [(key[1:], machine.items[key]) for key in under]))
+    assert isinstance(snapshots[0][0], key_ranges.FrozenPart)
+    for snapshot, expected in snapshots:
+        assert list(snapshot.items()) == expected
+        assert list(reversed(snapshot.items())) == expected[::-1]
+        assert len(snapshot) == len(expected)
+
+
+@given(st.lists(st.tuples(st.booleans(), st.sampled_from([0, 1, 2, 3, 4, 10**15]), st.sampled_from(["", "", "x"]))))
+def test_the_entries_of_a_stream_are_counted_as_they_come_and_go(changes: list[tuple[bool, int, str]]) -> None:
+    """Keys that only resemble entries are not counted."""
+    machine = holding(put("s", 0))
+    with mock.patch.object(key_index, "MANY_KEYS", 1):
+        for is_stored, number, suffix in changes:
+            key = key_of("s", number) + suffix
+            do(machine, put(key, 0) if is_stored else cmd.Delete(encode_key(key)))
+            assert count_entries(machine, "s") == sum(number_in("s", key) is not None for key in machine.items)
+
+
+@given(st.lists(_moves, max_size=20))
+def test_the_few_keys_under_a_prefix_are_those_that_a_scan_finds(operations: list[cmd.Operation]) -> None:
+    """They come in the same order, too, because that is the order of the events of clearing them."""
+    machine = holding(*(put(f"other {number}", 0) for number in range(10)))
+    with mock.patch.object(key_runs, "RUN", 2), mock.patch.object(key_map, "INDEX_COST", 1):
+        for operation in operations:
+            do(machine, operation)
+            assert machine.keys_under("a") == KeyRange("a").among(machine.items)
+
+
+def _with_entries(count: int) -> StateMachine:
+    return holding(*(put(key_of("s", number), 0) for number in range(1, count + 1)))
+
+
+def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C may come at any line, while the reader brings the index up to date."""
+    monkeypatch.setattr(key_index, "MANY_KEYS", 1)
+
+    def read(machine: StateMachine) -> tuple[int, list[Any]]:
+        return count_entries(machine, "s"), [f"s{key}" for key in items_under(machine, "s")]
+
+    for point in itertools.count():
+        machine = _with_entries(3)
+        read(machine)
+        do(machine, put(key_of("s", 4), 0))
+        if not interrupted(point, partial(read, machine)):
+            break
+        assert read(machine) == (4, list(machine.items))
+
+
+def test_a_loop_over_a_large_sub_dict_does_not_collect_later_changes() -> None:
+    """Otherwise a slow loop would keep the old value of every key in the dict that changes meanwhile."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    keys = iter(items_under(machine, "s"))
+    next(keys)
+    next(keys)
+    do(machine, cmd.DeletePrefix("s"))
+    assert not machine._views
+    assert len(list(keys)) == key_index.MANY_KEYS - 1
+
+
+def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a forked child, that thread would never finish."""
+    machine = _with_entries(key_index.MANY_KEYS + 1)
+    look_up = key_ranges._look_up
+    lengths = []
+
+    def list_meanwhile(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        other = threading.Thread(target=lambda: lengths.append(len(items_under(machine, "s"))))
+        other.start()
+        other.join(10)
+        assert lengths
+        return look_up(*arguments)
+
+    monkeypatch.setattr(key_ranges, "_look_up", list_meanwhile)
+    assert [len(items_under(machine, "s"))] == lengths

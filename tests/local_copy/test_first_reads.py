@@ -1,0 +1,256 @@
+"""A node that has just been opened withholds its copy until a leader has confirmed it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+
+from replidict import NotCommitted, Options, ReadTimeout, aio
+from replidict.contrib.prometheus import Collector
+from replidict.local_copy import dict_copy
+from replidict.raft.engine import Engine
+from replidict.runtime.threads import clock
+from replidict.testing import Cluster
+from tests.support.clusters import (
+    KINDS,
+    QUICK,
+    STEADY,
+    cluster,
+    credentials,
+    free_addresses,
+    in_an_outage,
+    open_member,
+    opener_for,
+    set_timeout,
+    standing_still,
+    wait_for_leader,
+    wait_until,
+)
+from tests.support.internals import copy_of
+
+
+@pytest.fixture
+def patience(monkeypatch):
+    """Only the reader's own timeout ends its wait, however slow the machine is."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 3600.0)
+
+
+@contextmanager
+def member(root, addresses, number, kind="own"):
+    with open_member(root, addresses, number, options=QUICK, timeout=60) as node:
+        if kind == "own":
+            yield node
+        else:
+            with opener_for(node, root / f"n{number}", kind, timeout=60)() as d:
+                yield d
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """The addresses of a cluster of three that has the key "a", and was closed."""
+    with cluster(tmp_path, options=QUICK, timeout=60) as nodes:
+        nodes[0]["a"] = 1
+        for node in nodes:
+            node.barrier()
+        return [node.status().address for node in nodes]
+
+
+def fallbacks(caplog):
+    """Count the warnings. Closing a dict has written its log."""
+    return sum("wait_ready" in message for message in caplog.messages)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.usefixtures("patience")
+def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
+    """So the usual start of a program loses nothing, on a new node or after a restart."""
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+        first["users"] = ["ann"]
+        with member(tmp_path, addresses, 2, kind) as d:
+            assert "users" in d
+        first["users"] = ["ann", "bob"]
+        with member(tmp_path, addresses, 2, kind) as d:
+            assert d["users"] == ["ann", "bob"]
+    assert not fallbacks(caplog)
+
+
+@pytest.mark.usefixtures("patience")
+def test_aio_open_waits_for_the_first_read(tmp_path):
+    """A plain read would otherwise block the event loop."""
+    addresses = free_addresses(3)
+
+    async def read():
+        async with aio.open(tmp_path / "n2", address=addresses[2], peers=addresses, timeout=60, **credentials()) as a:
+            return copy_of(a).is_readable, a["users"]
+
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
+        first["users"] = ["ann"]
+        assert asyncio.run(read()) == (True, ["ann"])
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
+def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):
+    """The read has no timeout to speak of. One warning says what to do."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    began = clock()
+    with member(tmp_path, stopped, 0, kind) as d:
+        assert d.get("a", timeout=3600) == d["a"] == 1
+        assert clock() >= began + 6 * QUICK.election_timeout
+    assert fallbacks(caplog) == 1
+
+
+def test_a_slow_start_does_not_use_up_the_wait(tmp_path, stopped, monkeypatch):
+    """The node of an attached process may load its data for longer than that, and only then look for a leader."""
+    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    options = Options(heartbeat=0.01, election_timeout=0.05)
+    seconds = 6 * options.election_timeout
+    with member(tmp_path, stopped, 0) as node:
+        attach = opener_for(node, tmp_path / "n0", "attached", options=options, timeout=60)
+        with attach() as d:
+            with standing_still(node):
+                over = clock() + seconds
+                wait_until(lambda: clock() > over, "the wait would be over")
+            assert d["a"] == 1
+            assert clock() >= over + seconds
+
+
+READS = {
+    "in": lambda d: "a" in d,
+    "get": lambda d: d.get("a", False, timeout=0),
+    "await": lambda d: asyncio.run(d.aio.get("a", False, timeout=0)),
+}
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.usefixtures("patience")
+def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog):
+    """Nothing that worked without a majority fails now."""
+    with member(tmp_path, free_addresses(3), 0, kind) as d:
+        assert not d.wait_ready(0)
+        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        assert "not up to date" in repr(d) and d.status().leader is None
+        assert copy_of(d).is_unconfirmed
+        set_timeout(d, 0.01)
+        assert READS[read](d) is False
+    assert fallbacks(caplog) == 1
+
+
+@pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
+@pytest.mark.usefixtures("patience")
+def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopped, kind):
+    """An asyncio watch waits in `next`, not when it is opened."""
+
+    async def first_change(d):
+        async with d.aio.watch(prefix="a", snapshot=True) as watch:
+            return await watch.next(0.01)
+
+    with member(tmp_path, stopped, 0, kind) as d:
+        assert not d.wait_ready(0)
+        wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
+        change = asyncio.run(first_change(d))
+    assert [(event.key, event.value) for event in change.events] == [("a", 1)]
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
+    """It fails for want of a majority, and leaves the plain reads their wait."""
+    with member(tmp_path, free_addresses(3), 0) as d:
+        for read in (d.get, d.get_many, d.versioned):
+            with pytest.raises(ReadTimeout, match="majority"):
+                read(("a",), linearizable=True, timeout=0.01)
+        assert copy_of(d).is_unconfirmed
+    assert not fallbacks(caplog)
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
+    """Their short timeouts would end the wait of the program's first read."""
+    with open_member(tmp_path, free_addresses(3), 0, options=QUICK, timeout=3600) as d:
+        assert list(Collector(d).collect())
+        for write in (d.queue("jobs/").put, d.queue("jobs/").cancel, d.stream("log/").append):
+            with pytest.raises(NotCommitted):
+                write(1, timeout=0.01)
+        assert copy_of(d).is_unconfirmed
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
+    """The dict's timeout is much longer."""
+    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, d.transaction(timeout=0.01) as t:
+        assert t["a"] == 1
+    with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, pytest.raises(NotCommitted):
+        d.transact(lambda t: t.increment("a"), timeout=0.01)
+
+
+@pytest.mark.parametrize("kind", ["own", "connected-none"])
+def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
+    """A plain one doesn't."""
+    with in_an_outage(tmp_path, kind, 60) as d:
+        assert d.snapshot() == {"a": 1, "b": [2]}
+        with pytest.raises(ReadTimeout):
+            d.snapshot(linearizable=True, timeout=0.01)
+        with pytest.raises(ReadTimeout):
+            asyncio.run(d.aio.snapshot(linearizable=True, timeout=0.01))
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
+    """It has a leader, so it knows that its empty copy is wrong."""
+    addresses = free_addresses(3)
+    apply = Engine.apply
+    monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
+    with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1) as second:
+        first["a"] = 1
+        wait_for_leader([first, second])
+        with open_member(tmp_path, addresses, 2, options=STEADY) as d:
+            wait_until(lambda: d.status().leader is not None, "it has a leader")
+            with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
+                d.get("a", timeout=0)
+
+
+@pytest.mark.usefixtures("patience")
+def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
+    """A finalizer may read there. The other readers still wait."""
+    with member(tmp_path, stopped, 0) as d:
+        node = copy_of(d)
+        assert node.call_and_wait(lambda: (d["a"], d.get("a", timeout=9), list(d))) == (1, 1, ["a"])
+        assert not node.is_readable
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_paused_node_can_be_read():
+    """Even if it was restarted without a majority."""
+    with Cluster() as nodes:
+        nodes[0]["a"] = 1
+        nodes[0].barrier()
+        nodes.partition()
+        nodes[0].close()
+        nodes.restart(0)
+        nodes.pause(0)
+        assert nodes[0]["a"] == 1
+
+
+@pytest.mark.parametrize("kind", ["own", "attached"])
+def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
+    """They wait for the absent founder for as long as a reader waits for a leader, and elect one only then."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.PATIENCE + 0.5)
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
+        assert "a" not in d
+    assert fallbacks(caplog) == 0
+
+
+@pytest.mark.usefixtures("patience")
+def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
+    """The usual wait is over, but they are still waiting for the absent founder."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
+    addresses = free_addresses(3)
+    with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:
+        wait_until(lambda: d.status().connected, "the founders are connected")
+        copy_of(d)._patient_until = clock()
+        assert list(Collector(d).collect())
+        assert copy_of(d).is_unconfirmed

@@ -1,0 +1,387 @@
+"""The history of a node: what cursors read while changes are written and dropped, and snapshots are installed."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Hashable
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from replidict.errors import HistoryLost
+from replidict.fsm import commands as cmd
+from replidict.fsm.outcomes import KeyChange
+from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
+from replidict.fsm.values.equality import canonical_key_of
+from replidict.local_copy import watch_history
+from replidict.local_copy.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest, place_of
+from tests.support.state_machine import apply_next, perform
+from tests.support.storage import put
+
+KEYS: list[Hashable] = ["a", "ab", "abc", "b", "", 1, True, 1.0, b"a", ("a", 1)]
+INTERESTS = [
+    Interest(),
+    *(Interest(prefix=prefix) for prefix in ("", "a", "ab", "b")),
+    *(Interest(key=frozenset((canonical_key_of(key),))) for key in ("a", "abc", 1, b"a", ("a", 1))),
+]
+
+Told = tuple[str, Any, Any, Any]  # kind, key, value, previous
+
+
+class Model:
+    """A plain dict, and everything that ever happened to it."""
+
+    def __init__(self) -> None:
+        self.items: dict[Any, Any] = {}
+        self.told: list[list[Told] | None] = [[]]  # by revision; None if the changes are unknown
+
+    def set(self, pairs: list[tuple[Any, Any]]) -> None:
+        events: list[Told] = []
+        for key, value in pairs:
+            stored = next((each for each in self.items if each == key), key)
+            events.append(("set", stored, value, self.items.get(key)))
+            self.items[key] = value
+        self.told.append(events)
+
+    def remove(self, keys: list[Any]) -> None:
+        if keys:
+            self.told.append([("delete", key, None, self.items.pop(key)) for key in keys])
+
+
+class World:
+    """A state machine and its history, a model of them, and readers, all driven by one list of commands."""
+
+    def __init__(self, entries: int, most_bytes: int, max_clear_events: int) -> None:
+        self.machine = StateMachine(DEFAULT_CODEC, max_clear_events)
+        self.history = History(self.machine, entries, most_bytes)
+        self.max_clear_events = max_clear_events
+        self.model = Model()
+        apply_next(self.machine, cmd.encode(cmd.OpenSession(b"0" * 16)))
+
+    def batch(self, operations: list[cmd.Operation]) -> None:
+        """Apply these operations, record them in the history, and wake the readers."""
+        perform(self.machine, *operations)
+        self.history.follow()
+        self.history.wake()
+
+    def operation(self, what: tuple[Any, ...]) -> cmd.Operation:
+        """Apply an operation to the model, and return it for the state machine."""
+        model = self.model
+        match what:
+            case "put", key, value:
+                model.set([(key, value)])
+                return put(key, value)
+            case "update", pairs:
+                model.set(pairs)
+                return cmd.Update([(encode_key(key), encode(value)) for key, value in pairs])
+            case "add", key, value:
+                if key not in model.items:
+                    model.set([(key, value)])
+                return cmd.Add(encode_key(key), encode(value))
+            case "delete", key:
+                model.remove([each for each in model.items if each == key])
+                return cmd.Delete(encode_key(key))
+            case "prefix", prefix:
+                model.remove([key for key in model.items if type(key) is str and key.startswith(prefix)])
+                return cmd.DeletePrefix(prefix)
+        count = len(model.items)
+        model.remove(list(model.items))
+        if count > self.max_clear_events:
+            model.told = [None if told else told for told in model.told]
+        return cmd.Clear()
+
+    def jump(self) -> None:
+        """Install a snapshot of a later state that was made elsewhere."""
+        index = self.machine.applied_index + 1
+        items = dict.fromkeys(list(self.model.items)[:3], f"elsewhere {index}")
+        self.model.items = items
+        self.model.told += [None, None]
+        rows = [(n + 1, encode_key(key), encode(value), n + 1) for n, (key, value) in enumerate(items.items())]
+        revision = len(self.model.told) - 1
+        sessions = self.machine.sessions.items()
+        self.machine.restore(LoadedState(rows, sessions, index=index, revision=revision, next_position=100))
+        self.history.reset()
+
+    def lost(self, interest: Interest, revision: int) -> bool:
+        """Whether a change that this interest covers was dropped after this revision."""
+        return any(
+            told is None or any(interest.covers(canonical_key_of(key)) for _, key, _, _ in told)
+            for told in self.model.told[revision + 1 : self.history.oldest + 1]
+        )
+
+
+class Reader:
+    """A cursor, and what it must read."""
+
+    def __init__(self, world: World, interest: Interest, after: int) -> None:
+        self.world = world
+        self.interest = interest
+        self.last = after
+        self.woken = True
+        self.ahead = after > world.history.newest
+        self.cursor = Cursor(world.history, interest, self._wake, after)
+
+    def _wake(self) -> None:
+        self.woken = True
+
+    def _restart(self, error: HistoryLost, lost: bool) -> None:
+        # A cursor that was opened at a later revision than this node had may raise `HistoryLost`, too.
+        assert lost or self.ahead, f"{self.interest} at {self.last}: {error}"
+        assert error.oldest == self.world.history.oldest and error.current == self.world.machine.revision
+        assert self.woken
+        self.last = error.current
+        self.ahead = False
+        self.cursor.restart(self.last)
+
+    def read(self) -> bool:
+        world = self.world
+        lost = world.lost(self.interest, self.last)
+        try:
+            found = self.cursor.read()
+        except HistoryLost as error:
+            self._restart(error, lost)
+            return True
+        assert not lost, f"{self.interest} at {self.last}: the loss was not reported"
+        wanted = (
+            (revision, [told for told in all_told or () if self.interest.covers(canonical_key_of(told[1]))])
+            for revision, all_told in enumerate(world.model.told)
+            if revision > self.last and revision <= world.history.newest
+        )
+        expected = next((each for each in wanted if each[1]), None)
+        if found is None:
+            assert expected is None
+            assert self.cursor.revision == max(self.last, world.history.newest)
+            self.last = self.cursor.revision
+            self.woken = False
+            return False
+        assert self.woken, "there was something to read, but the reader was not woken"
+        assert (found.revision, list(map(plain, found.changes))) == expected
+        again = self.cursor.read()
+        assert again is not None and again == found, "it is not read before it was passed"
+        self.cursor.passed(found)
+        assert self.cursor.revision == found.revision
+        self.last = found.revision
+        return True
+
+
+def plain(change: KeyChange) -> Told:
+    new, old = (None if data is None else decode(data) for data in (change.value, change.previous))
+    return change.kind, decode_key(change.key), new, old
+
+
+keys = st.sampled_from(KEYS)
+values = st.one_of(st.integers(0, 9), st.sampled_from(["x" * 50, "y" * 400]))
+operations = st.one_of(
+    st.tuples(st.just("put"), keys, values),
+    st.tuples(st.just("update"), st.lists(st.tuples(keys, values), min_size=1, max_size=6)),
+    st.tuples(st.just("delete"), keys),
+    st.tuples(st.just("add"), keys, values),
+    st.tuples(st.just("clear")),
+    st.tuples(st.just("prefix"), st.sampled_from(["a", "ab"])),
+)
+steps = st.one_of(
+    st.tuples(st.just("batch"), st.lists(operations, min_size=1, max_size=5)),
+    st.tuples(st.just("batch"), st.lists(operations, min_size=1, max_size=5)),
+    st.tuples(st.just("read"), st.integers(0, 5), st.integers(1, 8)),
+    st.tuples(st.just("open"), st.sampled_from(INTERESTS), st.integers(-3, 3)),
+    st.tuples(st.just("close"), st.integers(0, 5)),
+    st.tuples(st.just("jump")),
+)
+
+
+@pytest.mark.slow
+@settings(max_examples=400)
+@given(
+    st.lists(steps, min_size=5, max_size=60),
+    st.sampled_from([1, 3, 10, 1_000]),
+    st.sampled_from([700, 2_500, 1 << 20]),
+    st.sampled_from([2, 1_000]),
+)
+def test_a_cursor_reads_all_or_raises(script: list[Any], entries: int, most_bytes: int, max_clear_events: int) -> None:
+    """Whatever is written, dropped or installed, a cursor is woken for each change that it wants, and reads it once and
+    in order, with its whole command and the previous values. If a change was lost, and only then, it raises
+    `HistoryLost`."""
+    world = World(entries, most_bytes, max_clear_events)
+    readers: list[Reader] = []
+    for name, *rest in script:
+        if name == "batch":
+            world.batch([world.operation(what) for what in rest[0]])
+            assert world.machine.revision == world.history.newest == world.history.announced
+        elif name == "jump":
+            world.jump()
+            world.history.wake()
+        elif name == "open":
+            after = max(world.machine.revision + rest[1], 0)
+            if after < world.history.oldest:
+                with pytest.raises(HistoryLost):
+                    Reader(world, rest[0], after)
+            else:
+                readers.append(Reader(world, rest[0], after))
+        elif name == "close" and len(readers) > rest[0]:
+            readers.pop(rest[0]).cursor.close()
+        elif name == "read" and len(readers) > rest[0]:
+            for _ in range(rest[1]):
+                readers[rest[0]].read()
+        assert world.history.watchers == len(readers)
+    for reader in readers:
+        while reader.read():
+            pass
+        reader.cursor.close()
+    world.history.wake()
+    waiters = world.history.waiters
+    assert not (waiters._of_all or waiters._of_key or waiters._of_prefix), "closed cursors are forgotten"
+
+
+def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
+    """A watcher that never reads does not keep changes in memory: the history stays within its limits."""
+    world = World(1_000_000, 1 << 20, 1_000)
+    idle = Reader(world, Interest(), 0)
+    for number in range(2_000):
+        world.batch([put("k", str(number) + "x" * 10_000)])
+    kept = list(world.history._pieces.values())
+    held = sum(len(change.previous or b"") + CHANGE_BYTES for piece in kept for change in piece.changes)
+    assert len(kept) > 50 and held <= 1 << 20
+    with pytest.raises(HistoryLost):
+        idle.cursor.read()
+
+
+def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
+    """A short command does not make a write wait until a whole history is dropped. A few writes later, the history is
+    within its limits again."""
+    count = 5 * DROP_AT_ONCE
+    world = World(count, 1 << 30, count)
+    for first in range(0, count, 100):
+        world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
+    world.batch([cmd.DeletePrefix("a/")])
+    assert world.history.oldest == DROP_AT_ONCE
+    for _ in range(5):
+        world.batch([put("b", 1)])
+    assert sum(len(piece.changes) for piece in world.history._pieces.values()) <= count
+
+
+def test_large_values_replace_many_small_changes() -> None:
+    """However many small changes have to be dropped for them, the history exceeds its bytes by one change at most."""
+    count = 10 * DROP_AT_ONCE
+    size = 1 << 20
+    world = World(count, 4 * size, count)
+    for first in range(0, count, 100):
+        world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
+    for _ in range(6):
+        world.batch([put("large", bytes(size))])
+        assert sum(piece.bytes for piece in world.history._pieces.values()) < 5.1 * size
+
+
+def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
+    """A write looks up only the watchers of its own key, and does not even look at 10,000 others."""
+    world = World(1_000, 1 << 20, 1_000)
+    others = [Reader(world, Interest(key=frozenset((number,))), 0) for number in range(10_000)]
+    mine = Reader(world, Interest(key=frozenset(("k",))), 0)
+    prefixed = Reader(world, Interest(prefix="k"), 0)
+    for reader in (*others, mine, prefixed):
+        assert not reader.read()
+    world.history.wake()
+    with mock.patch.object(Interest, "covers") as covers:
+        world.batch([put("k", 1)])
+    covers.assert_not_called()
+    assert [reader.woken for reader in (mine, prefixed)] == [True, True]
+    assert not any(reader.woken for reader in others)
+
+
+def test_watchers_are_woken_in_order() -> None:
+    """One change wakes watchers in the order in which they began to wait, so that a simulation can be replayed."""
+    world = World(100, 1 << 20, 1_000)
+    woken = list[int]()
+    for number in range(50):
+        Cursor(world.history, Interest(), partial(woken.append, number), 0)
+    world.batch([put("k", 1)])
+    world.history.waiters.wake_all()
+    assert woken == [*range(50)] * 2
+
+
+def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
+    """The keys of a cleared prefix are looked at only until the watchers that they may concern have been found."""
+    world = World(1_000, 1 << 20, 1_000)
+    world.batch([put(f"a/{number}", 1) for number in range(100)])
+    interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
+    readers = [Reader(world, each, 100) for each in (*interests, Interest(key=frozenset(("b",))))]
+    assert not any(reader.read() for reader in readers)
+    with mock.patch("replidict.local_copy.watch_history.place_of", wraps=place_of) as looked_at:
+        world.batch([cmd.DeletePrefix("a/")])
+    assert [reader.woken for reader in readers] == [True, True, False, True, False] and looked_at.call_count == 3
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_readers_in_other_threads(number: int) -> None:
+    """Readers in other threads see each revision once and in order during writes, even if the interpreter switches
+    threads as often as it can."""
+    world = World(1_000_000, 1 << 30, 1_000)
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    found: list[list[int]] = [[] for _ in range(3)]
+    bells = [threading.Semaphore(0) for _ in found]
+    writes = 1_500
+    interests = [Interest(), Interest(prefix="k"), Interest(key=frozenset(("k1",)))]
+
+    def read(which: int) -> None:
+        cursor = Cursor(world.history, interests[which], bells[which].release, 0)
+        wanted = writes if which < 2 else writes // 3
+        while len(found[which]) < wanted:
+            told = cursor.read()
+            if told is None:
+                assert bells[which].acquire(timeout=30), f"{which}: nobody woke it after {len(found[which])}"
+            else:
+                found[which].append(told.revision)
+                cursor.passed(told)
+
+    threads = [threading.Thread(target=read, args=(which,)) for which in range(3)]
+    try:
+        for thread in threads:
+            thread.start()
+        for each in range(writes):
+            world.batch([put(f"k{each % 3}", each)])
+        for thread in threads:
+            thread.join(60)
+    finally:
+        sys.setswitchinterval(before)
+    assert found[0] == found[1] == list(range(1, writes + 1))
+    assert found[2] == list(range(2, writes + 1, 3))
+
+
+def test_a_wake_up_in_the_middle_of_anything() -> None:
+    """A cursor can be closed while it is being woken, as a signal handler or the garbage collector might do. The others
+    are still woken, because there is no lock."""
+    world = World(100, 1 << 20, 1_000)
+    others = [Reader(world, Interest(), 0) for _ in range(3)]
+    closing = Cursor(world.history, Interest(), lambda: closing.close(), 0)
+    for reader in others:
+        reader.read()
+    closing.read()
+    world.batch([world.operation(("put", "k", 1))])
+    assert closing.closed
+    assert all(reader.read() for reader in others)
+
+
+@given(st.lists(st.lists(st.sampled_from([*KEYS, None]), min_size=1, max_size=6), max_size=4))
+def test_readers_of_an_indexed_piece_get_what_a_search_finds(updates: list[list[Hashable]]) -> None:
+    """The piece has several revisions and several blocks, and keys of all types."""
+
+    def read_by_all(few_changes: int) -> list[tuple[Interest, list[KeyChange]]]:
+        world = World(1000, 10**6, 1000)
+        cursors = [Cursor(world.history, interest, lambda: None, 0) for interest in INTERESTS]
+        read = []
+        with mock.patch.multiple(watch_history, FEW_CHANGES=few_changes, BLOCK=4):
+            world.batch([cmd.Update([(encode_key(key), encode(0)) for key in keys]) for keys in [["a"], *updates]])
+            assert (world.history.index_of(0) is not None) == (few_changes == 0)
+            for cursor in cursors:
+                while found := cursor.read():
+                    read.append((cursor.interest, list(found.changes)))
+                    cursor.passed(found)
+        return read
+
+    assert read_by_all(few_changes=0) == read_by_all(few_changes=1000)

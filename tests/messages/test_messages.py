@@ -1,0 +1,143 @@
+"""Invalid messages are refused when they are decoded."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, get_args
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+from replidict import HistoryLost, NotCommitted, ReplidictError
+from replidict.fsm import commands as cmd
+from replidict.messages import client_messages, failures, peer_messages
+from replidict.messages.peer_messages import AppendEntries, Entry
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [[(8, 3), (10, 3)], [(9, 3)], [(7, 3)], [(8, 3), (9, 2)], [(8, 4)], [(8, 1)]],
+    ids=["a gap", "a gap before", "one too early", "terms that fall", "a term to come", "below the one before"],
+)
+def test_entries_that_do_not_follow_are_refused(entries: list[tuple[int, int]]) -> None:
+    """Entries that can't be in any leader's log are refused when the message is decoded, so they reach neither log nor
+    disk."""
+    fields = msgspec.msgpack.decode(peer_messages.encode(AppendEntries(3, 7, 2, 7, [])))
+    fields[5] = [Entry(index, term, cmd.NO_OP) for index, term in entries]
+    with pytest.raises(msgspec.ValidationError, match="can't follow"):
+        peer_messages.decode(msgspec.msgpack.encode(fields))
+
+
+def test_entries_that_follow_are_decoded() -> None:
+    """Entries that a leader can send are decoded unchanged."""
+    message = AppendEntries(3, 7, 2, 7, [Entry(8, 2, cmd.NO_OP), Entry(9, 3, cmd.NO_OP)])
+    assert peer_messages.decode(peer_messages.encode(message)) == message
+
+
+def test_only_writes_and_sessions_may_be_proposed() -> None:
+    """Members can only propose writes and sessions, not configurations or commands that this release doesn't know."""
+    assert cmd.may_be_proposed(cmd.encode(cmd.Batch(1, 1, 0, [cmd.Put(b"k", b"v")])))
+    assert cmd.may_be_proposed(cmd.encode(cmd.OpenSession(b"n")))
+    for command in (cmd.Configuration([], []), cmd.Configuration(["x:1"], []), cmd.NoOp()):
+        assert not cmd.may_be_proposed(cmd.encode(command))
+    later = [3, 1, 1, 0, [[99, b"k"]]]
+    for data in (b"", b"\x93\x02\x03", msgspec.msgpack.encode(later), b"\x95\x03" + b"\x91" * 100_000):
+        assert not cmd.may_be_proposed(data)
+
+
+def refused(kind: inspect.Type) -> list[Any]:
+    """Return values that a field of this type must refuse, because they could stop or mislead a node, or use any amount
+    of memory."""
+    match kind:
+        case inspect.IntType():
+            return [-1, 2**62, 2**64 - 1]
+        case inspect.FloatType():
+            return [-1.0, -math.inf, math.nan]
+        case inspect.StrType():
+            return ["x" * 1001]
+        case inspect.ListType() | inspect.VarTupleType():
+            whole = [["x:1"] * (peer_messages.MEMBERS_MAX + 1)] if isinstance(kind.item_type, inspect.StrType) else []
+            return whole + [[bad] for bad in refused(kind.item_type)]
+        case inspect.DictType():
+            value = good(kind.value_type)
+            most = min(kind.max_length or 0, 2 * peer_messages.MEMBERS_MAX)  # some also list forgotten members
+            names = [f"n{number}:1" for number in range(most + 1)]
+            return [dict.fromkeys(names, value), *({bad: value} for bad in refused(kind.key_type)),
+                    *({"n1:1": bad} for bad in refused(kind.value_type))]  # fmt: skip
+        case inspect.TupleType():
+            return one_replaced(good(kind), dict(enumerate(kind.item_types)))
+        case inspect.UnionType():
+            return [bad for each in kind.types for bad in refused(each)]
+        case inspect.StructType():
+            fields = enumerate(kind.fields, 0 if kind.tag is None else 1)
+            # A prefix may be as long as a key, and counts towards the client's limit.
+            return one_replaced(good(kind), {at: field.type for at, field in fields if field.name != "prefix"})
+    return []
+
+
+def one_replaced(values: list[Any], kinds: dict[int, inspect.Type]) -> list[list[Any]]:
+    """Return copies of `values`, each with one value that must be refused. `kinds` has their types, by position."""
+    return [[*values[:at], bad, *values[at + 1 :]] for at, kind in kinds.items() for bad in refused(kind)]
+
+
+GOOD = {
+    inspect.IntType: 7, inspect.FloatType: 0.5, inspect.BoolType: True, inspect.BytesType: b"bytes",
+    inspect.StrType: "n1:1", inspect.ListType: [], inspect.DictType: {},
+}  # fmt: skip
+GOOD_FIELDS = {"voters": ["n1:1"], "offset": 0, "total_bytes": 10}
+"""Values for the fields that a message checks together."""
+
+
+def good(kind: inspect.Type) -> Any:
+    """Return a value that a field of this type accepts."""
+    match kind:
+        case inspect.LiteralType():
+            return kind.values[0]
+        case inspect.UnionType():
+            return good(kind.types[0])
+        case inspect.StructType():
+            tag = [] if kind.tag is None else [kind.tag]
+            return [*tag, *(GOOD_FIELDS.get(field.name, good(field.type)) for field in kind.fields)]
+        case inspect.TupleType():
+            return [good(each) for each in kind.item_types]
+    return GOOD[type(kind)]
+
+
+KINDS = [*get_args(peer_messages.Message), *get_args(client_messages.Request)]
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
+    """No field of a message or request accepts an impossible number or time, or a name or list of unlimited length."""
+    decode = peer_messages.decode if kind in get_args(peer_messages.Message) else client_messages.decode_request
+    struct = inspect.type_info(kind)
+    assert isinstance(decode(msgspec.msgpack.encode(good(struct))), kind)
+    for fields in refused(struct):
+        with pytest.raises(msgspec.ValidationError):
+            decode(msgspec.msgpack.encode(fields))
+            pytest.fail(f"{fields}")
+
+
+def test_an_error_arrives_as_it_was_raised() -> None:
+    """An error keeps its class, message and numbers. A class that the other side can't know is `ReplidictError`."""
+    for error in (NotCommitted("a"), ValueError("b"), FileExistsError("c"), HistoryLost("d", 3, 9)):
+        arrived = failures.unpack(*failures.pack(error))
+        assert (type(arrived), str(arrived), vars(arrived)) == (type(error), str(error), vars(error))
+    assert failures.pack(PermissionError("e")) == ("ReplidictError", "e", [])
+    assert type(failures.unpack("OfALaterRelease", "f")) is ReplidictError
+
+
+def test_a_piece_lies_within_its_file() -> None:
+    """A piece of a snapshot that extends beyond the end of the file is refused."""
+    piece = peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 8, b"xy")
+    assert peer_messages.decode(peer_messages.encode(piece)) == piece
+    with pytest.raises(ValueError, match="a piece up to 11 of a file of 10 bytes"):
+        peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 9, b"xy")
+
+
+def test_broken_text_is_an_unknown_command() -> None:
+    """A log entry whose text is not valid UTF-8 can't be decoded."""
+    broken = cmd.encode(cmd.Configuration(["n1:1"], [])).replace(b"n1", b"\xff\xfe")
+    with pytest.raises(ValueError):
+        cmd.decode(broken)

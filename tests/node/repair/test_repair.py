@@ -1,0 +1,418 @@
+"""A damaged member is restarted with its usual arguments: it repairs itself, or says why not (guarantee: Fail-stop)."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from unittest import mock
+
+import pytest
+
+from replidict import Options, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict.node.repair import steps
+from replidict.node.repair.files import DAMAGED, MEMBER, REPAIR
+from replidict.raft.replication import Replication
+from replidict.storage import disk_space
+from replidict.storage.directory import DIVERGED, FILE_NAME, SUPERSEDED
+from replidict.storage.high_water_mark import read_mark
+from replidict.storage.state.journal import LARGE_KEYS
+from replidict.transport import unix
+from tests.support import serving
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.platforms import needs_linux
+from tests.support.repairs import damage_database, wait_for_voters
+from tests.support.wire import SECRET, Certificates
+
+VALUE = "a value that is easy to find in the file"
+
+
+class Trio(ExitStack):
+    """Three members with one key. The last one, in `path`, is stopped."""
+
+    def __init__(self, root, way="peers", **arguments):
+        super().__init__()
+        self.root = root
+        self.way = way
+        self.arguments = arguments
+        self.addresses = free_addresses(3)
+        self.path = root / "n2"
+
+    def __enter__(self):
+        self.first, self.second, last = map(self.open, range(3))
+        last["key"] = VALUE
+        wait_for_voters(last)
+        if self.arguments.get("options", Options()).max_feature_level is None:
+            wait_until((self.path / MEMBER).exists, "the member can repair itself")
+        last.close()
+        self.first.barrier()
+        return self
+
+    def open(self, number=2, **changes):
+        own = self.addresses[number]
+        ways = {
+            "peers": [each for each in self.addresses if each != own],
+            "join": self.addresses[0] if number else None,
+            "discover": self.addresses,
+        }
+        arguments = {"address": own, self.way: ways[self.way], "timeout": 60} | self.arguments | changes
+        return self.enter_context(ReplicatedDict(self.root / f"n{number}", **arguments))
+
+    def files(self):
+        """SQLite's index of the write-ahead log is left out, because every reader rebuilds it."""
+        paths = set(self.path.rglob("*")) - {self.path / f"{FILE_NAME}-shm"}
+        return {path: hash(path.read_bytes()) for path in paths if path.is_file()}
+
+    def kill(self, then):
+        """Run the last member in a process that executes `then`, and dies without closing the dict `d`."""
+        opening = f"ReplicatedDict({str(self.path)!r}, address={self.addresses[2]!r}, timeout=60)"
+        program = f"import os\nfrom replidict import ReplicatedDict\nd = {opening}\n{then}\nos._exit(0)"
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+
+    def refuses(self, why, error=StorageError, **changes):
+        before = self.files()
+        with pytest.raises(error, match=why):
+            self.open(**changes)
+        assert self.files() == before
+
+
+@pytest.fixture
+def trio(tmp_path):
+    with Trio(tmp_path) as trio:
+        yield trio
+
+
+def make_unreadable(file):
+    """No process has memory at the address 0, so reading fails as it does on a bad sector."""
+    file.unlink(missing_ok=True)
+    file.symlink_to("/proc/self/mem")
+
+
+@contextmanager
+def writing(d):
+    """Keep writing, and fail if a write does."""
+    over = threading.Event()
+
+    def write():
+        while not over.wait(0.005):
+            d[f"load/{len(d)}"] = 0
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            yield
+        finally:
+            over.set()
+        writer.result()
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("way", ["peers", "join", "discover"])
+def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
+    """It ends as a voter with all the data, and keeps its damaged files. Other members' callers notice nothing."""
+    caplog.set_level(logging.INFO, "replidict")
+    protection = {"tls": Certificates(tmp_path).good} if way == "join" else {"secret": SECRET}
+    with Trio(tmp_path, way, **protection) as trio:
+        file = trio.path / FILE_NAME
+        file.write_bytes(file.read_bytes().replace(b"easy", b"Easy"))
+        began = time.time()
+        with writing(trio.first):
+            d = trio.open(share=share)
+            assert d["key"] == VALUE
+            wait_for_voters(d)
+        d.barrier()
+        assert d.snapshot() == trio.first.snapshot()
+        assert b"Easy" in (trio.path / DAMAGED / FILE_NAME).read_bytes()
+        assert trio.first.status().repaired_at is None
+        assert began <= (repaired_at := d.status().repaired_at) <= time.time()
+        lines = "This node repairs itself", "is being repaired", "has the dict again"
+        wait_until(lambda: all(line in caplog.text for line in lines), "the log tells of the repair")
+        d.close()
+        assert trio.open().status().repaired_at == repaired_at
+
+
+@pytest.mark.slow
+def test_serve_repairs_a_lost_log(tmp_path):
+    """The same command brings the node back, and its metrics show the repair."""
+    with serving.three(tmp_path) as (nodes, urls):
+        serving.curl("-X", "PUT", "-d", "42", f"{urls[0]}/kv/key?timeout=60")
+        wait_until(lambda: len(list(tmp_path.rglob(MEMBER))) == 3, "the members can repair themselves")
+        nodes[2].end(signal.SIGKILL)
+        max(tmp_path.rglob(f"{FILE_NAME}-wal")).unlink()
+        nodes[2].start()
+        serving.is_ready(urls[2])
+        assert serving.status(urls[2])["keys"] == 1
+        wait_until(lambda: all(each["voter"] for each in serving.members(urls[2])), "all members vote")
+        assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")
+
+
+@needs_linux("a file that raises EIO")
+def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
+    """An unreadable file of which the node has no need is only reported."""
+    monkeypatch.setattr(steps, "REST", 0)
+    for name in ("mark", FILE_NAME, MEMBER):
+        repairs = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
+        make_unreadable(trio.path / name)
+        with trio.open() as d:
+            assert d["key"] == VALUE
+            wait_for_voters(d)
+            wait_until((trio.path / MEMBER).exists, "the member can repair itself")
+        record = (trio.path / REPAIR).read_text()
+        assert "Input/output error" in record and (record == repairs) is (name == MEMBER)
+
+
+def test_a_damaged_journal_is_repaired(trio):
+    """Only a node that was killed has one."""
+    trio.first.update(dict.fromkeys(range(LARGE_KEYS), "old"))
+    trio.kill(
+        "d.barrier(); node = d._core.copy; node.call_and_wait(node.store.flush)\n"
+        f"d.update(dict.fromkeys(range(0, {LARGE_KEYS}, 37), 'new')); node.call_and_wait(node.store.write_changes)"
+    )
+    with closing(sqlite3.connect(trio.path / FILE_NAME)) as db, db:
+        assert db.execute("UPDATE journal SET crc = crc + 1").rowcount
+    assert trio.open()[37] == "new"
+    assert "journal record" in (trio.path / REPAIR).read_text()
+
+
+def test_an_attached_program_outlives_the_repair(trio):
+    """Its node process dies, and the next one finds damage."""
+    d = trio.open(share=True)
+    d["before"] = 1
+    with unix.call(trio.path) as sock:
+        _, node_process = unix.peer_of(sock)
+    os.kill(node_process, signal.SIGSTOP)
+    damage_database(trio.path)
+    os.kill(node_process, signal.SIGKILL)
+    d["after"] = 2
+    assert dict(d) == {"key": VALUE, "before": 1, "after": 2}
+    wait_until(lambda: d.status().repaired_at is not None, "the status shows the repair")
+
+
+def test_a_member_is_repaired_at_a_new_address(tmp_path):
+    """A restarted container often has one."""
+    with Trio(tmp_path, "discover") as trio:
+        damage_database(trio.path)
+        d = trio.open(address=free_addresses(1)[0])
+        assert d["key"] == VALUE
+        wait_for_voters(d)
+
+
+def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
+    """Only the program's `discover=` function knows where they are."""
+    with Trio(tmp_path, "discover") as trio:
+        trio.first.close()
+        trio.second.close()
+        trio.addresses = free_addresses(3)
+        assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
+        damage_database(trio.path)
+        trio.refuses("ZeroDivisionError", share=True, discover=lambda: 1 / 0, timeout=2)
+        assert trio.open(share=True, discover=lambda: trio.addresses)["key"] == VALUE
+
+
+def test_a_member_needs_no_list_to_repair_itself(trio):
+    """It asks the members that its directory names."""
+    damage_database(trio.path)
+    d = trio.open(peers=[])
+    assert d["key"] == VALUE
+    wait_for_voters(d)
+
+
+def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
+    """With `durability="process"`, only the file `member` shows that the directory is not a new one."""
+    with Trio(tmp_path, options=Options(durability="process")) as trio:
+        (trio.path / FILE_NAME).unlink()
+        trio.refuses("is missing.*repair=False", options=Options(durability="process", repair=False))
+        assert trio.open()["key"] == VALUE
+
+
+def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
+    """With `discover=`, such a node opens, and joins in the background."""
+    with Trio(tmp_path, "discover") as trio:
+        damage_database(trio.path)
+        with mock.patch.object(steps, "NODE_FILES", (*steps.NODE_FILES, None)), pytest.raises(TypeError):
+            trio.open()
+        (trio.path / REPAIR).write_text("damaged")
+        assert trio.open().get("key") == VALUE
+
+
+def test_reads_wait_until_the_dict_is_back(trio):
+    """That also holds after a restart, and even if the record of the repair is damaged."""
+    damage_database(trio.path)
+    send = Replication._send_entries
+
+    def to_others(self, peer, now):
+        if peer.address != trio.addresses[2]:
+            send(self, peer, now)
+
+    with mock.patch.object(Replication, "_send_entries", to_others):
+        trio.open().close()
+        (trio.path / REPAIR).write_text("damaged")
+        d = trio.open(timeout=0.1)
+        for read in (len, dict, lambda d: d.get("key"), lambda d: "key" in d):
+            with pytest.raises(ReadTimeout, match="is being repaired"):
+                read(d)
+    assert d.wait_ready(60)
+    assert d["key"] == VALUE
+
+
+def test_an_interrupted_repair_never_founds_a_cluster(trio):
+    """It continues with the usual arguments, even if the old member was removed meanwhile."""
+    damage_database(trio.path)
+    with mock.patch.object(steps, "NODE_FILES", (FILE_NAME, None)), pytest.raises(TypeError):
+        trio.open()
+    trio.refuses("repair=False.*next start continues", options=Options(repair=False))
+    trio.first.remove_peer(trio.addresses[2])
+    d = trio.open()
+    assert d["key"] == VALUE
+    wait_for_voters(d)
+
+
+def test_what_a_node_refuses_by_itself(trio):
+    """Each refusal says why and what to do, and changes no file."""
+    damage_database(trio.path)
+    trio.refuses(r"Options\(repair=False\). Leave that out", options=Options(repair=False))
+    trio.refuses("without address=.*give its address", address=None, peers=[])
+    trio.refuses("Use its own address", address=free_addresses(1)[0])
+    reserve_of = disk_space.reserve_of
+    with mock.patch.object(disk_space, "reserve_of", lambda path: (0, 0) if path == trio.path else reserve_of(path)):
+        trio.refuses("no room for another copy.*Make room")
+    member = trio.path / MEMBER
+    member.write_bytes(member.read_bytes().replace(b"127", b"128"))
+    trio.refuses("identity is missing or damaged.*replace a member by hand")
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
+    """The write-ahead log of a killed node is not copied into the damaged database."""
+    if killed:
+        trio.kill("d['later'] = 1")
+    file = trio.path / FILE_NAME
+    file.write_bytes(file.read_bytes().replace(b"easy", b"Easy"))
+    trio.refuses("checksum.*repair=False", options=Options(repair=False))
+
+
+def test_what_is_not_damage_is_not_repaired(trio):
+    """A newer release's file is refused as before. So is a diverged or superseded directory, even if it is damaged."""
+    with (trio.path / FILE_NAME).open("r+b") as file:
+        file.seek(60)
+        file.write((99).to_bytes(4))
+    trio.refuses("a newer release")
+    damage_database(trio.path)
+    for note, error in ((DIVERGED, StorageError), (SUPERSEDED, RemovedError)):
+        (trio.path / note).touch()
+        trio.refuses("must not be opened again", error)
+
+
+def test_a_repair_needs_level_7(tmp_path):
+    """A cluster that can still be rolled back behaves like release 0.6.0."""
+    with Trio(tmp_path, options=Options(max_feature_level=6)) as trio:
+        damage_database(trio.path)
+        trio.refuses("feature level 7")
+
+
+def test_a_repair_needs_a_healthy_majority(trio):
+    """With two of three members damaged, neither gives up its files."""
+    trio.second.close()
+    damage_database(trio.root / "n1")
+    damage_database(trio.path)
+    with ThreadPoolExecutor(1) as pool:
+        second = pool.submit(trio.open, 1, timeout=1)
+        trio.refuses("no leader has agreed.*replidict recover", timeout=1)
+        assert isinstance(second.exception(), StorageError)
+
+
+def test_one_of_two_voters_is_not_repaired(trio):
+    """The other one is no majority."""
+    with trio.open():
+        trio.first.remove_peer(trio.addresses[1])
+    damage_database(trio.path)
+    trio.refuses("no leader has agreed.*replidict recover", timeout=1)
+
+
+def test_a_removed_member_is_not_repaired(trio):
+    """Damage is no way back into the cluster."""
+    trio.first.remove_peer(trio.addresses[2])
+    damage_database(trio.path)
+    trio.refuses("probably removed", timeout=3)
+
+
+def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
+    """Their empty cluster has the same id and addresses."""
+    for number, d in enumerate((trio.first, trio.second)):
+        d.close()
+        shutil.rmtree(trio.root / f"n{number}")
+    assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
+    damage_database(trio.path)
+    trio.refuses("founded anew.*only copy", timeout=3)
+
+
+def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
+    """It lacks an acknowledged write, although its log has grown longer than that of the damaged member."""
+    trio.first.close()
+    trio.second.close()
+    shutil.copytree(trio.root / "n0", trio.root / "older")
+    with trio.open(0), trio.open() as d:
+        d["only here"] = 1
+        applied = d.status().applied_index
+        wait_until(lambda: read_mark(trio.path).applied >= applied, "the mark includes the write")
+    shutil.rmtree(trio.root / "n0")
+    (trio.root / "older").rename(trio.root / "n0")
+    first = trio.open(0)
+    _ = trio.open(1)
+    while first.status().applied_index <= read_mark(trio.path).applied:
+        first["other"] = 1
+    damage_database(trio.path)
+    trio.refuses("lacks writes.*only copy", timeout=3)
+
+
+def test_a_cluster_that_was_founded_anew_overwrites_no_intact_member(tmp_path):
+    """A wiped founder and a late one make a second cluster. The first terms of both clusters have no id."""
+    with closing(Trio(tmp_path)) as trio:
+        with trio.open(0), trio.open() as d:
+            d["only here"] = 1
+        shutil.rmtree(tmp_path / "n0")
+        first = trio.open(0)
+        late = trio.open(1)
+        for number in range(30):
+            late[number] = 0
+        first.transfer_leadership(trio.addresses[1])
+        node = late._core.copy
+        node.call_and_wait(node.store.flush)
+        node.call_and_wait(lambda: node.store.tidy(0))
+        d = trio.open()
+        wait_until(lambda: d.status().role == "stopped" or d.status().keys > 1, "it has heard from the new leader")
+        assert "only copy" in (trio.path / DIVERGED).read_text()
+
+
+def test_one_repair_a_day(trio, monkeypatch):
+    """A second damage calls for new hardware. A later repair keeps the files of both."""
+    damage_database(trio.path)
+    with trio.open() as d:
+        assert d["key"] == VALUE
+    damage_database(trio.path)
+    trio.refuses("less than a day ago.*new hardware")
+    monkeypatch.setattr(steps, "REST", 0.0)
+    assert trio.open()["key"] == VALUE
+    assert len(list((trio.path / DAMAGED).rglob(FILE_NAME))) == 2
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
+    """It is not repaired, because its volume may just not be mounted."""
+    shutil.rmtree(trio.path)
+    d = trio.open(share=share)
+    wait_until(lambda: "an operator" in (d.status().waiting_for or ""), "a peer has refused it")
+    for call in (lambda: d.set("key", 1, timeout=0.2), lambda: d.barrier(timeout=0.2)):
+        with pytest.raises(ReplidictError, match=r"empty directory.*not mounted.*remove .* join=") as raised:
+            call()
+        assert "waiting for a majority" not in str(raised.value)
+    assert d.status().repaired_at is None

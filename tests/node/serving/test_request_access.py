@@ -1,0 +1,389 @@
+"""What the holder of a token can do with client requests, whatever it sends."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import logging
+import os
+import random
+import threading
+from contextlib import ExitStack, closing, suppress
+from typing import get_args
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+from replidict import AccessDenied, EncodingError, ReplicatedDict, ReplidictError
+from replidict.client.rpc import Client
+from replidict.fsm import commands as cmd
+from replidict.fsm.queues import DIGITS, key_of
+from replidict.fsm.values import decoding
+from replidict.fsm.values.codec import decode, decode_untrusted, encode, encode_key, to_json
+from replidict.http import requests
+from replidict.http.values import StoredValues
+from replidict.local_copy.calls import Prepared
+from replidict.local_copy.waiting import Waiter, acting_for, run
+from replidict.messages import client_messages as msg
+from replidict.node.serving import request_access, request_handler
+from replidict.runtime.threads import clock
+from replidict.security import security_for
+from replidict.token_keys import parse_token
+from replidict.transport import admission
+from replidict.transport.framing import WireError, frame
+from tests.support.clusters import QUICK, cluster, wait_until, wire_of
+from tests.support.event_source import EventSource
+from tests.support.http import request, serving
+from tests.support.internals import copy_of
+from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
+from tests.support.wire import SECRET
+
+KEY = encode_key("app/key")
+PORT_TOKEN = "the-token-of-the-port-itself"
+
+
+@pytest.fixture
+def both(tmp_path):
+    with node_and_token(tmp_path) as both:
+        yield both
+
+
+def test_every_request_declares_what_it_touches():
+    """A new request needs a row in `TOUCHES`."""
+    assert set(request_access.TOUCHES) == set(get_args(msg.Request))
+
+
+def test_a_request_that_declares_nothing_is_refused(both, monkeypatch):
+    """Forgetting a declaration opens nothing."""
+    monkeypatch.delitem(request_access.TOUCHES, msg.GetRequest)
+    with client_with(*both) as client, pytest.raises(AccessDenied, match="'app' may not use the request GetRequest"):
+        client.request(msg.GetRequest, KEY, False)
+
+
+def test_pages_span_the_prefixes(both):
+    """`after` and `limit` work across the prefixes that a token may read."""
+    with client_with(*both) as client:
+        for start in range(len(READABLE)):
+            after = encode_key(READABLE[start - 1]) if start else None
+            listed = client.stream(msg.ListKeysRequest, "", after, 2, False)
+            assert [decode(key) for part in listed for key in part.keys] == READABLE[start : start + 2]
+
+
+def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monkeypatch):
+    """It still learns the revision while others write. Nothing that is written after the revocation reaches it."""
+    monkeypatch.setattr(request_handler, "CHECK_INTERVAL", 0.02)
+    node, token = both
+    with client_with(node, token) as client, client_with(node, token) as idle:
+        answers = client.stream(msg.WatchRequest, None, None, None)
+        next(answers)
+        node.update({"app/key": 1, "other/key": 2, 3: 4})
+        assert [decode(event.key) for event in next(each for each in answers if each.events).events] == ["app/key"]
+        revision = node.set("other/key", 5)
+        assert next(answers) == msg.EventsAnswer(1, revision, True, [])
+        node.revoke_token("app")
+        node["app/key"] = "later"
+        with pytest.raises(AccessDenied, match="'app' was revoked"):
+            assert not next(each for each in answers if each.events)
+        wait_until(lambda: not len(wire_of(node).clients), "both clients are disconnected")
+        with pytest.raises(AccessDenied, match="'app' was revoked"):
+            idle.request(msg.SetRequest, KEY, KEY)
+
+
+def test_a_write_behind_the_revocation_is_refused(both, monkeypatch):
+    """The node has accepted the request while the token was valid, but the state machine has the last word."""
+    node, token = both
+
+    def check_then_revoke(*arguments):
+        request_access.check_request(*arguments)
+        node.revoke_token("app")
+
+    monkeypatch.setattr(request_handler, "check_request", check_then_revoke)
+    with client_with(node, token) as client, pytest.raises(AccessDenied):
+        client.request(msg.SetRequest, KEY, encode("late"))
+    assert node["app/key"] == "value"
+
+
+def test_a_token_cannot_crowd_out_others(both, monkeypatch):
+    """With all the connections and threads that it can get, an operator and another token are still served."""
+    monkeypatch.setattr(admission, "CLIENTS_MAX", 8)
+    monkeypatch.setitem(request_handler.TOKEN_POOLS, "watches", 4)
+    node, token = both
+    address = node.status().address
+    other = node.create_token("other", read=["other/"])
+    with ExitStack() as stack:
+        clients = []
+        watches = []
+        with pytest.raises(ReplidictError, match="no room for more clients with this token"):
+            while len(clients) < 8:
+                clients.append(stack.enter_context(client_with(node, token)))
+                watches.append(clients[-1].stream(msg.WatchRequest, None, None, None))
+                next(watches[-1])
+        assert len(clients) == 5
+        operator = Client(address, security=security_for(address, None, SECRET, False))
+        for client in map(stack.enter_context, (operator, client_with(node, other))):
+            assert next(client.stream(msg.WatchRequest, None, None, None)).last
+
+
+def test_large_requests_are_not_decoded(both, monkeypatch):
+    """Decoded data can be many times larger. Of a large value, only the structure is checked. The rest is refused."""
+    node, token = both
+    monkeypatch.setattr(request_handler, "decode", None)
+    value = ["x" * 1000] * 300
+    entry = msg.EncodedEntry(KEY, encode(bytes(200)))
+    with client_with(node, token) as client:
+        client.request(msg.SetRequest, KEY, encode(value))
+        assert node["app/key"] == value
+        with pytest.raises(EncodingError, match="not a value"):
+            client.request(msg.SetRequest, KEY, encode(value)[:-1])
+        with pytest.raises(EncodingError, match="not a value"):
+            client.request(msg.SetManyRequest, msg.encode_entries([msg.EncodedEntry(KEY, None)]))
+        with pytest.raises(EncodingError, match="max_key_bytes"):
+            client.request(msg.IncrementRequest, KEY, encode(bytes(100_000)), encode(0))
+        for count, why in ((request_access.ENTRIES_MAX, "send fewer"), (request_access.ENTRIES_MAX + 1, "length")):
+            with pytest.raises((ValueError, ReplidictError), match=why):
+                client.request(msg.SetManyRequest, msg.encode_entries([entry] * count))
+
+
+def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
+    """A set of numbers with the same hash would hold the GIL for minutes. Over HTTP, it still reads as a list."""
+    node, token = both
+    numbers = {number * (2**61 - 1) for number in range(3000)}
+    built = []
+    build = decoding.build_container
+    data = encode(numbers)
+    shown = to_json(numbers)
+    monkeypatch.setattr(decoding, "build_container", lambda code, parts: built.append(code) or build(code, parts))
+    with client_with(node, token) as client, serving(node) as (port, _), EventSource(port) as watch:
+        client.request(msg.SetRequest, KEY, data)
+        for key, by in ((KEY, encode(1)), (encode_key("app/number"), data)):
+            with pytest.raises(ReplidictError, match=r"not a number|list"):
+                client.request(msg.IncrementRequest, key, by, encode(0))
+        assert request(port, "GET", "/kv/app/key") == (200, shown.encode())
+        assert request(port, "POST", "/kv/app/key?increment=1")[0] == 409
+        assert {*watch.message()["events"][0]["value"]} == numbers
+    assert not built
+
+
+@pytest.mark.parametrize("with_access_token", [True, False])
+def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch, with_access_token):
+    """A large value is converted in a thread. A huge int would hold the GIL even there, so nobody gets it."""
+    node, token = both
+    token = token if with_access_token else PORT_TOKEN
+    node.update({"app/large": [*range(10_000)], "app/huge": [2**600_000]})
+    threads = []
+    convert = requests.to_json
+    headers = {"Authorization": f"Bearer {token}"}
+    monkeypatch.setattr(
+        requests, "to_json", lambda *given: threads.append(threading.current_thread().name) or convert(*given)
+    )
+    with serving(node, token=PORT_TOKEN) as (port, _), EventSource(port, token=token) as watch:
+        assert [request(port, "GET", f"/kv/app/{key}", headers=headers)[0] for key in ("large", "huge")] == [200, 406]
+        node["app/huge"] = 1
+        assert "unshown" in watch.message()["events"][0]
+    assert threads and all("converting" in name for name in threads)
+
+
+def store_what_nobody_can_decode(node):
+    run(copy_of(node), Waiter.write, Prepared(cmd.Put(KEY, b"\xd4\x63\x00"), 20), 60.0)
+
+
+@pytest.mark.parametrize("with_access_token", [True, False])
+def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both, with_access_token):
+    """If it ended the stream, the client would reconnect and meet the same value again."""
+    node, token = both
+    token = token if with_access_token else PORT_TOKEN
+    with serving(node, token=PORT_TOKEN) as (port, _), EventSource(port, token=token) as watch:
+        store_what_nobody_can_decode(node)
+        assert "can't be decoded" in watch.message()["events"][0]["unshown"]
+        node["app/key"] = 1
+        assert watch.message()["events"][0]["value"] == 1
+
+
+def test_a_cluster_without_tokens_serves_values_as_it_always_has(tmp_path):
+    """Callers get an int of any size, and wait for their turn however many want a large value. A value that can't be
+    decoded ends a watch."""
+
+    async def convert_many():
+        with closing(StoredValues(node)) as values:
+            return await asyncio.gather(*(values.convert([bytes(20_000)], int) for _ in range(600)))
+
+    with ReplicatedDict(tmp_path) as node, serving(node) as (port, _):
+        node["huge"] = 2**600_000
+        assert [request(port, "GET", "/kv/huge")[0], request(port, "POST", "/kv/huge?increment=1")[0]] == [200, 200]
+        assert asyncio.run(convert_many()) == [0] * 600
+        with EventSource(port) as watch:
+            store_what_nobody_can_decode(node)
+            name, text = watch.event()
+            assert name == "error" and "can't be decoded" in text
+
+
+def test_untrusted_values_have_the_same_json():
+    """What JSON can't represent is refused as before."""
+    padding = "x" * decoding.HASHED_MAX
+    value = [padding, {"a": (1, {2, (3,)}), "\ud800": frozenset("ab")}, datetime.date(2030, 1, 2), 10**30, b"", None]
+    assert to_json(decode_untrusted(encode(value))) == to_json(value)
+    large = {"a": (padding, {padding, 1}), "b": {"\ud800": padding}, "c": [bytearray(20_000), 2**140_000]}
+    assert to_json(decode_untrusted(encode(large))) == to_json(large)
+    for keys in ({1: 2}, {(1,): 2}, {1: padding}, {(1,): padding}):
+        with pytest.raises(TypeError, match="not all keys"):
+            to_json(decode_untrusted(encode([padding, keys])))
+    for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
+        with pytest.raises(EncodingError, match=r"truncated|too long"):
+            decode_untrusted(data)
+
+
+def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, monkeypatch):
+    """The node must decode them, whether they are written or read."""
+    locked = []
+
+    class Codec:
+        def encode(self, value):
+            return self.decode(value)[::-1]
+
+        def decode(self, data):
+            if len(data) > request_handler.CONVERTED_MAX:
+                locked.append(handler._converting.locked())
+            return bytes(data)
+
+    with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60, codec=Codec()) as (node,):
+        handler = wire_of(node).clients._listener
+        value = b"a" + bytes(300_000)
+        with client_with(node, node.create_token("app", write="app/")) as client:
+            client.request(msg.SetRequest, KEY, encode(value))
+            assert decode(client.request(msg.GetRequest, KEY, False).value) == value[::-1]
+    assert locked == [True, True]
+
+
+def test_writes_for_tokens_do_little_work_in_one_entry(both):
+    """However many arrive at once, as they can over HTTP, they don't hold up the nodes or return too much together."""
+    node, token = both
+
+    async def write_all():
+        acting_for.set(parse_token(token).id)
+        await asyncio.gather(*(node.aio.increment("app/number") for _ in range(640)))
+
+    before = node._core.copy.machine.applied_index
+    asyncio.run(write_all())
+    assert node["app/number"] == 641 and node._core.copy.machine.applied_index - before >= 10
+
+
+def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
+    """`--node a,b` and `watch` rely on this, also with a token that may read no key."""
+    with (
+        cluster(tmp_path, 2, secret=SECRET, options=QUICK, timeout=60) as (node, other),
+        client_with(node, node.create_token("nothing")) as client,
+    ):
+        assert client.is_current(60)
+        other.close()
+        wait_until(lambda: not client.is_current(0.3), "the node is not current")
+
+
+def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
+    """Without a leader, the reads that check its revision would pile up. HTTP uses the dict's own watches."""
+    node = both[0]
+    reads = []
+    monkeypatch.setattr(node._core.copy.reads, "submit", reads.append)
+    node.watch(after=10**9).close()
+    with client_with(*both) as client:
+        next(client.stream(msg.WatchRequest, None, None, 10**9))
+    wait_until(lambda: [read.abandoned for read in reads] == [True, True], "both reads are abandoned", 30)
+    monkeypatch.undo()
+
+
+def test_waiting_requests_use_only_a_share_of_the_memory(both, monkeypatch):
+    """That includes requests that will be refused, and the lists in them."""
+    monkeypatch.setattr(wire_of(both[0]).clients, "room", 100_000)
+    with client_with(*both) as client, pytest.raises(ReplidictError, match="too much at once"):
+        client.request(msg.CreateTokenRequest, "name", "id", b"", ["x" * 1000] * 90, [], None)
+
+
+# -- fuzzing ----------------------------------------------------------------------------------------------------------
+
+TEXTS = ["", "a", "app/", "app/key", "app/number", "app/jobs/", "app/lock", "app/\0", "app/" + "x" * 990, "flags/"]
+TEXTS += ["flags/beta", "other/", "other/key", "other/jobs/", "other/lock", "127.0.0.1:1", "replidict.transact 'o'"]
+TEXTS += [key_of(f"{prefix}jobs/", number) for prefix in ("app/", "other/") for number in (0, 1, 10**DIGITS - 1)]
+OBJECTS = [*TEXTS, None, 1, 1.5, float("nan"), 10**400, ("app/", 1), b"app/key", "app/\ud800", [[]] * 5000]
+
+
+def made_up(kind, chance, name=""):
+    """Return a random value of a type that msgspec has described."""
+    match kind:
+        case inspect.UnionType():
+            return made_up(chance.choice(kind.types), chance, name)
+        case inspect.BytesType() if name == "entries":
+            return msg.encode_entries(made_up(inspect.type_info(list[msg.EncodedEntry]), chance))
+        case inspect.BytesType():
+            data = encode(chance.choice(OBJECTS))
+            return chance.choice([data] * 6 + [data[:-1], data + b"\0", chance.randbytes(3), chance.randbytes(5000)])
+        case inspect.StrType():
+            return chance.choice([text for text in TEXTS if (kind.min_length or 0) <= len(text)])
+        case inspect.IntType():
+            return chance.choice([0, 1, 2, 3, 1000, kind.le or (kind.lt or 2**63) - 1])
+        case inspect.FloatType():
+            return chance.choice([1e-9, 1.0, 1e10, 1e300, float("inf")])
+        case inspect.BoolType():
+            return chance.random() < 0.5
+        case inspect.LiteralType():
+            return chance.choice(kind.values)
+        case inspect.ListType():
+            return [made_up(kind.item_type, chance) for _ in range(chance.randrange(3))]
+        case inspect.TupleType():
+            return tuple(made_up(each, chance) for each in kind.item_types)
+        case inspect.DictType():
+            return {}
+        case inspect.StructType():
+            return kind.cls(*(made_up(field.type, chance, field.name) for field in kind.fields))
+    assert isinstance(kind, inspect.NoneType), kind
+    return None
+
+
+def answers_to(client, kind, fields):
+    if not isinstance(kind.answer, type) or not issubclass(kind.answer, msg.PartialAnswer):
+        return [client.request(kind, *fields)]
+    answers = client.stream(kind, *fields)
+    return [next(answers)] if kind is msg.WatchRequest else list(answers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "1"))))
+def test_any_requests(both, caplog, seed):
+    """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""
+    node, token = both
+    chance = random.Random(seed)
+    before = of_others(node)
+    served = set()
+    client = client_with(node, token)
+    for kind in get_args(msg.Request) * 25:
+        fields = [made_up(field.type, chance, field.name) for field in inspect.type_info(kind).fields[2:]]
+        if client.lost:
+            client = client_with(node, token)
+        try:
+            shown = msgspec.msgpack.encode(answers_to(client, kind, fields))
+            served.add(kind)
+        except (ReplidictError, ValueError) as error:
+            shown = str(error).encode(errors="replace")
+        assert HIDDEN.encode() not in shown, (kind, fields)
+    client.close()
+    assert of_others(node) == before
+    assert len(served) > 15 and not any(kind.pool == "changes" or "Token" in kind.__name__ for kind in served)
+    assert not served & {msg.BackupRequest, msg.DiscoverRequest, msg.SupersedeRequest}
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+def test_any_bytes(both, caplog):
+    """A frame that is not a request ends only its own connection."""
+    node, token = both
+    chance = random.Random(0)
+    before = of_others(node)
+    request = msgspec.msgpack.encode(msg.SetRequest(1, 60.0, KEY, encode("value")))
+    with_extra_field = bytes([request[0] + 1]) + request[1:]
+    bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]
+    bodies.append(msgspec.msgpack.encode(msg.DeletePrefixRequest(1, 60.0, "app/\x7f")).replace(b"\x7f", b"\xff"))
+    bodies += [request[:at] + chance.randbytes(1) + request[at + 1 :] for at in range(len(request))]
+    for body in bodies:
+        with client_with(node, token) as client, suppress(ConnectionError, WireError):
+            client._socket.sendall(client._session.encrypt(frame(body)))
+            client._receive(clock() + 60)
+    assert of_others(node) == before
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []

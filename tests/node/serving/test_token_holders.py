@@ -1,0 +1,550 @@
+"""A node enforces a token against a client that speaks the protocol itself, and ends it on every member."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from contextlib import ExitStack
+from itertools import count
+from typing import get_args
+
+import pytest
+
+from replidict import AccessDenied, Archive, EncodingError, Options, ReplicatedDict, ReplidictError
+from replidict.calls import token_answers
+from replidict.fsm import commands as cmd
+from replidict.fsm.access import guard
+from replidict.fsm.access.rights import TRANSACT_LOCK, Access, lock_of
+from replidict.fsm.access.work import BATCH_WORK
+from replidict.fsm.key_range import KeyRange
+from replidict.fsm.values import equality
+from replidict.fsm.values.codec import encode, encode_key
+from replidict.fsm.values.decoding import has_more_parts
+from replidict.messages import copy_messages as msg
+from replidict.messages import effects as fx
+from replidict.messages import queries as q
+from replidict.node.serving import token_feed
+from replidict.node.serving.effect_feed import TRANSACT_LOCKS_MAX
+from replidict.node.serving.token_holders import MESSAGE_PARTS, MESSAGES, QUERY_PARTS, is_value
+from replidict.token_keys import parse_token
+from replidict.version import THIS
+from tests.support.clusters import QUICK, cluster, free_addresses, leader_of, node_of, standing_still, wait_until
+from tests.support.command import run
+from tests.support.concurrency import in_child
+from tests.support.internals import copy_of, runner_of
+from tests.support.token_holder import Generator, Holder
+from tests.support.wire import SECRET
+
+CANARY = "c4n4ry"
+EVERYTHING = msg.Subscribe([msg.Watched(1, None, None, 0)], [], [b""])
+
+
+@pytest.fixture
+def node(tmp_path):
+    [address] = free_addresses(1)
+    with ReplicatedDict(tmp_path / "node", address=address, secret=SECRET, options=QUICK) as d:
+        yield d
+
+
+@pytest.fixture
+def token(node):
+    return node.create_token("app", read="flags/", write="own/")
+
+
+def connect(node, token, **arguments):
+    return ReplicatedDict.connect(node.status().address, token=token, **arguments)
+
+
+def holder_of(node, token):
+    return Holder(node.status().address, token)
+
+
+def test_every_query_and_message_declares_what_it_touches():
+    """A new one needs a row in these tables. Until then, it is refused."""
+    assert token_answers.TOUCHES.keys() == set(get_args(q.Query))
+    assert MESSAGES.keys() == set(get_args(msg.FromConnected))
+
+
+def test_no_query_of_a_token_falls_through(d, monkeypatch):
+    """One without a rule is refused, and so is one whose rule neither checks nor filters anything."""
+    access = Access("app", ("own/",), ())
+    rules = token_answers.TOUCHES
+    monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
+    monkeypatch.delitem(rules, q.Count)
+    for query in (q.Pairs(None), q.Count(b"")):
+        with pytest.raises(AccessDenied):
+            token_answers.answer_for(access, copy_of(d), query)
+
+
+def test_tokens_are_created_listed_and_revoked(any_dict):
+    """A name is taken until its token is revoked. A sub-dict's tokens stay under its prefix."""
+    d = any_dict
+    first = d.create_token("web", read=["flags/", "config/"], write="web/")
+    d.sub("team/").create_token("ci", write=["", "builds/"], ttl=3600)
+    ci, web = d.tokens()
+    assert (web.name, web.read, web.write, web.ttl) == ("web", ("flags/", "config/"), ("web/",), None)
+    assert ci.write == ("team/", "team/builds/") and 3000 < ci.ttl <= 3601
+    for arguments in ({"name": "web"}, {"name": ""}, {"name": "x", "read": [1]}, {"name": "x", "ttl": 0}):
+        with pytest.raises(ValueError):
+            d.create_token(**arguments)
+    assert d.revoke_token("web") and not d.revoke_token("web") and d.create_token("web") != first
+    assert len(d) == d.revision == 0
+
+
+def test_the_copy_has_what_may_be_read(node, token):
+    """So it can be listed without a node. With the prefix "", that includes the keys that are not str."""
+    node.update({"flags/a": 1, "other/a": 2, 7: 3})
+    with connect(node, token) as d, connect(node, node.create_token("all", read="")) as everything:
+        with node.lease(600) as lease, d.watch() as watch:
+            node.update({"other/b": 4, 8: 5})
+            node.set("flags/b", 6, lease=lease)
+            assert [event.key for event in watch.next(60).events] == ["flags/b"] and 0 < d.ttl("flags/b") <= 601
+            everything.barrier()
+            assert dict(everything) == dict(node)
+        d.barrier()
+        node.close()
+        assert dict(d) == {"flags/a": 1} and len(d) == 1 and d.scan() == [("flags/a", 1)] and everything[8] == 5
+
+
+def test_transactions_that_conflict_get_through(node, token):
+    """They queue for the locks of their own keys, and do without those of keys that they may only read."""
+    node.update({"flags/n": 0, "own/n": 0})
+    runs = []
+
+    def body(t):
+        runs.append(len(t.sub("o")) + t["flags/n"])
+        t["own/n"] += 1
+        if len(runs) < 10:
+            other.increment("own/n" if len(runs) < 5 else "flags/n")
+        other.increment("other/n")
+
+    with connect(node, token, copy=False) as d, connect(node, node.create_token("other", write="")) as other:
+        d.transact(body, timeout=120)
+    assert len(runs) == 10 and node["own/n"] == 5
+
+
+def test_a_refused_lease_fails_the_call_that_needs_it(node, token, monkeypatch):
+    """Nothing tries again for ever."""
+    monkeypatch.setattr(guard, "LEASES_MAX", 0)
+    with connect(node, token) as d:
+        for call in (d.lease, d.lock("own/a").acquire, d.queue("own/q/").get, lambda: d.register("own/a", 1)):
+            with pytest.raises(AccessDenied, match="leases, which is the maximum"):
+                call()
+
+
+def test_a_holder_never_gets_the_log_or_another_session(node, token):
+    """The node doesn't repeat another program's results, and doesn't let the holder take its next turn."""
+    node["other/a"] = CANARY
+    assert node.pop("other/a") == CANARY
+    [(number, session)] = node_of(node).machine.sessions.items()
+    with holder_of(node, token) as holder:
+        assert not holder.connect(None).messages and holder.connection.dead
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING)
+        for sequence in (session.sequence, session.sequence + 1):
+            assert holder.write_as(number, sequence, cmd.Clear()) == "NO_SESSION"
+        holder.send(msg.GetMembers(1))
+        [member] = holder.until(lambda: [each for each in holder.messages if isinstance(each, msg.Reply)])[0].members
+        statuses = [each.status for each in holder.messages if isinstance(each, msg.NodeStatus)]
+        assert statuses and not any(each.digest for each in (member, *statuses)) and node.status().digest
+        holder.send(msg.Forward(cmd.encode(cmd.Tick(2**60))))
+        assert holder.until(lambda: False) is None and CANARY.encode() not in holder.received
+
+
+def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, token):
+    """It doesn't get their numbers, and knowing one doesn't help, also not on a side connection."""
+    node.queue("other/q/").put(CANARY)
+    node.queue("flags/q/").put(1)
+    with node.lease(600) as lease, node.lock("flags/lock"), node.queue("other/q/").get(), node.queue("flags/q/").get():
+        node.set("flags/a", 1, lease=lease)
+        leases = [*node_of(node).leases.held]
+        requests = node_of(node).locks.open
+        with holder_of(node, token) as holder, holder_of(node, token) as side:
+            holder.connect(EVERYTHING)
+            assert holder.ask(q.Holders(None)).holders and holder.ask(q.Jobs("flags/q/", "running", 0, None))
+            assert holder.effect(lambda each: isinstance(each, fx.Page)).rows[0].job.state == "running"
+            assert not [each for each in (*leases, *dict(requests)) if each.to_bytes(8) in holder.received]
+            holder.send(msg.Subscribe([], [], [], leases[-1:], requests))
+            for request, _ in requests:
+                assert holder.effect(lambda each: isinstance(each, fx.Standing)) == fx.Standing(request)
+            side.send(msg.Renew(0.0, leases))
+            assert side.until(lambda: side.messages) == [msg.Renewed(0.0, [])]
+            assert CANARY.encode() not in holder.received
+
+
+def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
+    """The other writes of the batch are applied."""
+    key = encode_key("own/a")
+    value = encode(1)
+    options = Options()
+    bad = [cmd.Put(key, b"\xc1"), cmd.Update([(key, b"\x92\x01")]), cmd.Put(b"\xd9\x05own/a", value)]
+    bad += [cmd.Transact([], [cmd.Enqueue(cmd.Append("own/s/", b"", None))]), cmd.Put(key, b"\x91" * 2**19)]
+    bad += [cmd.Put(encode_key("own/" * options.max_key_bytes), value), cmd.Put(key, encode(bytes(2**22 + 1000)))]
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        *refused, revision = holder.write(*bad, cmd.Put(key, value))
+    assert all(each.startswith("EncodingError") for each in refused) and revision == 1 and dict(node) == {"own/a": 1}
+
+
+def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
+    """A program spreads them over several batches. A client that doesn't is disconnected."""
+    clear = cmd.DeletePrefix("own/")
+    with connect(node, token) as d:
+        with standing_still(d):
+            futures = [runner_of(d).futures.submit(clear, 4, 60, None) for _ in range(200)]
+        assert [future.result(60) for future in futures] == [0] * 200
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        assert holder.write(*[clear] * 200) is None
+
+
+def test_one_call_names_a_limited_number_of_keys(node, token):
+    """The call is refused, and the program goes on. A long key that is not a str counts as many."""
+    with connect(node, node.create_token("all", write=""), copy=False) as d:
+        for refused in ({(n, bytes(4000)): 1 for n in range(3)}, dict.fromkeys(range(6001))):
+            with pytest.raises(EncodingError, match="at most 6,000 keys"):
+                d.transact(lambda t, refused=refused: t.update(refused))
+        d.update({"x" * 60_000 + str(n): 1 for n in range(7)})
+    with holder_of(node, token) as holder:
+        holder.connect(msg.Subscribe([], []))
+        for many in (guard.QUERY_KEYS_MAX + 1, QUERY_PARTS):
+            assert "at most 100,000 keys" in holder.ask(q.Find([encode_key(1)] * many)).error[1]
+    assert len(node) == 7
+
+
+@pytest.mark.parametrize("keys", [[*map(str, range(6001))], [(n, bytes(4080)) for n in range(3)]], ids=["many", "long"])
+def test_calls_that_need_not_be_atomic_are_split(node, keys):
+    """Each step is one revision, and fits in a batch."""
+    with connect(node, node.create_token("all", write=""), copy=False) as d:
+        d.update(dict.fromkeys(keys, 1))
+        assert d.revision == 2
+        d.set_many(dict.fromkeys(keys, 2), ttl=3600)
+        assert d.delete_many(keys) == len(keys)
+
+
+def test_a_forked_child_keeps_to_the_limits_of_a_batch(node, token):
+    """Otherwise the node would disconnect it each time that it sends the batch."""
+    pairs = {f"own/{n}": 1 for n in range(6001)}
+    with connect(node, token, copy=False) as d:
+        assert in_child(lambda: d.set_many(pairs, timeout=30)) == "2"
+
+
+def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
+    """Both send fewer of them at a time."""
+    token = node.create_token("all", write="")
+    content = {(n, bytes(4000)): n for n in range(3)}
+    node.update(content)
+    past = Archive(tmp_path / "node").at()
+    file = tmp_path / "export"
+    file.write_text(run(node, "export", REPLIDICT_TOKEN=token).stdout)
+    node.clear()
+    with connect(node, token, copy=False) as d:
+        assert d.revert(past).added == 3
+    node.clear()
+    assert run(node, "import", str(file), REPLIDICT_TOKEN=token).exit_code == 0
+    assert dict(node) == content
+
+
+def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
+    """A set or a huge number in it would take most of a second. Each call is refused, and the program goes on."""
+    token = node.create_token("all", write="")
+    key = (1.5, 2**40_000)
+    with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
+        for call in (d.get, d.watch, d.delete):
+            with pytest.raises(ReplidictError, match="over 4,096 bytes"):
+                call(key)
+        d.update(dict.fromkeys([bytes(5000), "x" * 5000, "\ud800" * 5000], 1))
+        monkeypatch.delattr(equality, "_Comparables")
+        encoded = encode_key(key)
+        holder.connect(msg.Subscribe([msg.Watched(1, encoded, None, 0)], [(2, encoded)])).open_session()
+        assert "over 4,096 bytes" in holder.write(cmd.Delete(encoded))[0]
+        assert "over 4,096 bytes" in holder.ask(q.Find([encoded])).error[1]
+        monkeypatch.undo()
+
+
+def test_equal_keys_get_one_row(node):
+    """Otherwise a short query could ask for thousands of copies of a large value."""
+    node[0] = 1
+    with holder_of(node, node.create_token("reader", read="")) as holder:
+        assert len(holder.connect(EVERYTHING).ask(q.Find([*map(encode_key, (0, 0.0, False, 0))])).rows) == 1
+
+
+def forwarded(*operations):
+    return msg.Forward(cmd.encode(cmd.Batch(2**40, 1, 0, list(operations))))
+
+
+TOO_MUCH = {
+    "numbers": lambda: msg.Cancel([1] * MESSAGE_PARTS),
+    "parts of a command": lambda: forwarded(cmd.DestroyEntries("own/", True, [1] * MESSAGE_PARTS, None)),
+    "keys": lambda: forwarded(cmd.Update([(encode_key("own/a"), b"\1")] * (BATCH_WORK + 1))),
+    "comparisons": lambda: forwarded(*[cmd.CompareAndSet(encode_key("own/a"), b"\1", b"\1")] * 200),
+    "prefixes": lambda: msg.Subscribe([], [], [b"own/"] * (token_feed.WATCHES_MAX + 1)),
+    "durations": lambda: msg.Report(0, dict.fromkeys(range(5000), 1), 0),
+    "leases to renew": lambda: msg.Renew(0.0, [*range(1, 15_000)]),
+    "leases to follow": lambda: msg.Subscribe([], [], [], [*range(1, 15_000)]),
+    "requests to follow": lambda: msg.Subscribe([], [], [], [], [(n, None) for n in range(1, 15_000)]),
+}
+
+
+@pytest.mark.parametrize("what", TOO_MUCH)
+def test_a_message_that_would_hold_up_the_node_ends_the_connection(node, token, what):
+    """Tiny elements take far more time and memory than their bytes."""
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).send(TOO_MUCH[what]())
+        assert holder.ask(q.NOTHING_BUT_ORDER) is None
+
+
+@pytest.mark.parametrize("by_writing", [True, False])
+def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_writing):
+    """The node keeps them in hash tables until the process has read the next update."""
+    monkeypatch.setattr(token_feed, "IDS_MAX", 3)
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        for first in (1, 4):
+            assert holder.write(*(cmd.OpenLease(first + n, 600_000) for n in range(3))) == [True] * 3
+        leases = [7, 8, 9, 10]
+        batch = cmd.Batch(holder.session, 3, 0, [cmd.OpenLease(lease, 600_000) for lease in leases])
+        holder.send(msg.Forward(cmd.encode(batch)) if by_writing else msg.Subscribe([], [], [], leases))
+        assert holder.ask(q.NOTHING_BUT_ORDER) is None
+
+
+def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
+    """A program resends its batches whenever the leader changes. This one stays pending, because it follows a gap."""
+    monkeypatch.setattr(token_feed, "IDS_MAX", 3)
+    with holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        batch = cmd.Batch(holder.session, 2, 0, [cmd.OpenLease(lease, 600_000) for lease in (1, 2)])
+        with standing_still(node):
+            for _ in range(3):
+                holder.send(msg.Forward(cmd.encode(batch)))
+        assert holder.ask(q.NOTHING_BUT_ORDER) is not None
+
+
+def test_a_program_reconnects_however_many_leases_it_has_asked_for(node, token, tmp_path, monkeypatch):
+    """It keeps the lease that it had, and is told of each new one that is granted."""
+    monkeypatch.setattr("replidict.node.serving.token_holders.IDS_MAX", 3)
+    monkeypatch.setattr("replidict.client.partial_copy.LEASES_MAX", 2)
+    address = node.status().address
+    with connect(node, token) as d:
+        first = d.lease(600)
+        node.close()
+        asked = [copy_of(d).leases.ask(600)[0] for _ in range(5)]
+        with ReplicatedDict(tmp_path / "node", address=address, secret=SECRET, options=QUICK):
+            wait_until(lambda: all(lease.granted for lease in asked), "the leases are granted")
+            d.barrier()
+            assert not any(lease.lost.is_set() for lease in (first, *asked))
+            d.close()
+
+
+def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkeypatch):
+    """Otherwise it could have more pending requests than a node lets it name when it reconnects."""
+    monkeypatch.setattr("replidict.local_copy.locks.REQUESTS_MAX", 2)
+    with connect(node, token) as d, d.lock("own/a"):
+        with d.lock("own/b"), pytest.raises(AccessDenied, match="holds or awaits 2 locks and jobs"):
+            d.lock("own/c").acquire()
+        with d.lock("own/c"):
+            pass
+
+
+@pytest.mark.parametrize("part", [1, -1, 300, 2**40, 1.5, None, "x" * 9, "x" * 300, bytes(9), 2**70, [], {}])
+def test_parts_are_counted_without_decoding(part):
+    """A container counts as one part, besides its elements."""
+    data = encode([part] * 20)
+    assert has_more_parts(data, 20) and not has_more_parts(data, 21)
+
+
+def test_a_node_does_not_decode_a_value_to_check_it():
+    """Decoding can take seconds. This extension is unknown, which only decoding would show."""
+    assert is_value(b"\xd4\x63\x00")
+
+
+def test_other_processes_hear_of_only_a_few_locks_of_transactions(node, token):
+    """Every update lists them, so a token could otherwise make each one megabytes long."""
+    names = [lock_of(f"own/{n}") for n in range(2 * TRANSACT_LOCKS_MAX)]
+    names.insert(0, f"{TRANSACT_LOCK} 'own/{'x' * 900}'")
+    with connect(node, node.create_token("all", write=""), copy=False) as d, holder_of(node, token) as holder:
+        holder.connect(EVERYTHING).open_session()
+        requests = [cmd.Acquire(name, n, 1, False, 0, True, "", "") for n, name in enumerate(names, 1)]
+        holder.write(cmd.OpenLease(1, 600_000), *requests)
+        d["own/a"] = 1
+        assert len(copy_of(d).lock_names) == TRANSACT_LOCKS_MAX and names[0] not in copy_of(d).lock_names
+
+
+def test_revert_is_refused_whole(node, token, tmp_path):
+    """Like `clear`, it needs all of the dict or sub-dict. Keys that the token can't see would seem to be missing."""
+    node["other/a"] = 1
+    past = Archive(node.backup(tmp_path / "backup").path).at()
+    with connect(node, token) as d:
+        d["own/new"] = 1
+        for view, dry_run in ((d, False), (d, True), (d.sub("flags/"), False)):
+            with pytest.raises(AccessDenied, match="all keys"):
+                view.revert(past, dry_run=dry_run)
+        assert d.sub("flags/").revert(past, dry_run=True) == (0, 0, 0) and d.sub("own/").revert(past).deleted == 1
+
+
+def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypatch):
+    """Other reads of the token go on."""
+    monkeypatch.setattr(token_feed, "thread_time", count(step=1000).__next__)
+    query = q.Find([], q.Expected([], None, [(KeyRange("o"), 0, 0)]))
+    with holder_of(node, token) as holder:
+        first, second, plain = map(holder.connect(EVERYTHING).ask, (query, query, q.NOTHING_BUT_ORDER))
+    assert first.error is plain.error is first.changed is None and second.error[0] == "ReadTimeout"
+
+
+def test_compare_and_set_of_a_large_value(node, token):
+    """The state machine would only compare its bytes, so the program compares it."""
+    node["own/a"] = {"n": 1, "text": "x" * guard.COMPARED_MAX}
+    with connect(node, token) as d:
+        assert d.compare_and_set("own/a", {"text": "x" * guard.COMPARED_MAX, "n": 1.0}, 2)
+
+
+FLOODS = {
+    "watches": lambda n: msg.Subscribe([msg.Watched(n, None, b"own/" + bytes(1000), 0)], []),
+    "queries": lambda n: msg.AskQuery(n, q.encode_query(q.Find([encode_key("own/large")])), False),
+    "requests": lambda n: msg.Subscribe([], [], [], [], [(n, "x" * 1000)]),
+    "sessions": lambda n: msg.Forward(cmd.encode(cmd.OpenSession(n.to_bytes(16)))),
+}
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("flood", FLOODS)
+def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, caplog, flood):
+    """What it has made the node hold is then free again for the token's other processes."""
+    monkeypatch.setattr(token_feed, "ALLOWANCE_BYTES", 2**19)
+    node.update({f"own/{name}": bytes(2**22 - 100) for name in ("large", *"abcdefg")})
+    with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
+        holder.send(msg.Connect(msg.VERSION, THIS.version, "", 0, False, 0.0, THIS.level, None, EVERYTHING))
+        for number in range(2, 300):
+            holder.send(FLOODS[flood](number))
+        wait_until(lambda: "the token 'app' has exceeded a limit" in caplog.text, "the node refuses")
+        [allowance] = runner_of(node)._connected._allowances.values()
+        wait_until(lambda: allowance.used == 0, "the allowance is free")
+        assert d.increment("own/n") == 1
+
+
+def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeypatch, caplog):
+    """Each holds large values in the node's memory. One that stalls makes way for the token's other processes."""
+    monkeypatch.setattr(token_feed, "BACKLOGS_MAX", 1)
+    monkeypatch.setattr(token_feed, "STALLED", 0.2)
+    node.update({f"own/{n}": bytes(2**22 - 100) for n in range(8)})
+    with holder_of(node, token) as stalled:
+        stalled.send(msg.Connect(msg.VERSION, THIS.version, "", 0, False, 0.0, THIS.level, None, EVERYTHING))
+        with connect(node, token, copy=False, timeout=60) as d:
+            wait_until(lambda: d.increment("own/n") and "a process doesn't read" in caplog.text, "it is disconnected")
+            assert stalled.until(lambda: False) is None and d.increment("own/n")
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
+def test_random_messages(node, token, seed, caplog):
+    """Whatever a holder sends, the node lives, nothing outside changes, and no hidden byte comes back."""
+    node.update({"other/a": CANARY, f"other/{CANARY}": 1, 7: CANARY, None: CANARY, "flags/a": 1})
+    node.queue("other/q/").put(CANARY, unique=CANARY)
+    node.queue(f"other/{CANARY}/").put(1)
+    with node.lock("other/lock", info=CANARY, ttl=600) as held, node.queue("other/q/", ttl=600).get() as job:
+        before = dict(node)
+        copy = node_of(node)
+        generator = Generator(seed, [*copy.leases.held, *dict(copy.locks.open), *copy.machine.sessions, held.token])
+        steps = 0
+        while steps < 200:
+            with holder_of(node, token) as holder:
+                holder.connect(EVERYTHING).open_session()
+                while steps < 200 and not holder.connection.dead:
+                    steps += 1
+                    node.set("other/a", CANARY)
+                    operations = [generator.make(cmd.Operation) for _ in range(5)]
+                    holder.write(cmd.OpenLease(1, 1000), *operations)
+                    holder.ask(generator.make(q.Query), linearizable=steps % 2 == 0)
+                    message = generator.make(cmd.Command if steps % 40 == 0 else msg.FromConnected)
+                    if steps % 40 == 0:
+                        holder.send(msg.Forward(cmd.encode(message)))
+                    elif steps % 5 == 0 or not isinstance(message, msg.Connect | msg.Forward | msg.AskQuery):
+                        holder.send(message)  # the others are almost always invalid, which ends the connection
+                    holder.ask(q.NOTHING_BUT_ORDER)
+                assert CANARY.encode() not in holder.received
+        assert {key: value for key, value in node.items() if not str(key).startswith("own/")} == before
+        held.check()
+        assert not job.lost.is_set() and len(node.members()) == len(node.tokens()) == 1 and node.revision > 220
+    wait_until(lambda: not runner_of(node)._connected._processes, "the node has forgotten the connections")
+    assert not copy.history.waiters.opened and not [each for each in caplog.records if each.levelno >= logging.ERROR]
+    address = node.status().address
+    node.close()
+    with ReplicatedDict(runner_of(node).path, address=address, secret=SECRET) as again:
+        assert again["other/a"] == CANARY, "it has checked its digest, and read every row"
+
+
+def stopped(d):
+    """Return an event that is set when the dict stops."""
+    event = threading.Event()
+    d.on_stop(lambda error: event.set())
+    return event
+
+
+def test_a_write_after_the_revocation_is_known_to_be_refused(node):
+    """It may be on its way when the process hears of the revocation. Its outcome is still not in doubt."""
+    for _ in range(10):
+        with connect(node, node.create_token("app", write="own/")) as d:
+            d["own/a"] = 1
+            node.revoke_token("app")
+            with pytest.raises(AccessDenied, match="'app' was revoked"):
+                d["own/b"] = 1
+    assert "own/b" not in node
+
+
+def test_revocation_and_expiry_across_a_failover(tmp_path):
+    """Processes keep their token's locks through a failover, and stop on every member when the token ends."""
+    with cluster(tmp_path, secret=SECRET, options=QUICK) as nodes, ExitStack() as stack:
+        old = leader_of(nodes)
+        rest = [node for node in nodes if node is not old]
+        tokens = [old.create_token("revoked", write="own/"), old.create_token("expired", write="own/", ttl=3600)]
+        revoked, expired = (
+            [stack.enter_context(connect(n, token, timeout=60)) for n in (old, *rest)] for token in tokens
+        )
+        lock = revoked[0].lock("own/lock", ttl=600)
+        assert lock.acquire(timeout=60)
+        held = lock.held
+        runner_of(old).close(farewell=False)
+        leader_of(rest)
+        assert revoked[0].set("own/a", 1, fence=held)
+        assert rest[0].revoke_token("revoked", timeout=60)
+        assert all(stopped(d).wait(60) for d in revoked) and held.lost.is_set()
+        assert all(d.increment("own/n") for d in expired)
+
+        def has_expired():
+            leader = node_of(leader_of(rest))
+            leader.call_and_wait(lambda: leader.cluster_clock.skip_to(3_700_000))
+            return not leader.machine.coordination.tokens.by_id
+
+        wait_until(has_expired, "an hour has passed")
+        assert all(stopped(d).wait(60) for d in expired)
+        for d in revoked + expired:
+            assert isinstance(copy_of(d).failure, AccessDenied)
+            with pytest.raises(AccessDenied):
+                d.get("own/a")
+        assert rest[1].tokens(timeout=60) == () and rest[1].leader("own/lock") is None
+
+
+def test_the_token_itself_appears_nowhere(node, tmp_path, caplog):
+    """The log names it when it is created, refused and revoked. A restore revives it, although no file has it."""
+    caplog.set_level(logging.DEBUG, "replidict")
+    token = node.create_token("app", write="own/")
+    with connect(node, token) as d:
+        d["own/a"] = 1
+        for _ in range(50):
+            with pytest.raises(AccessDenied) as refusal:
+                d["other/a"] = 1
+        backup = node.backup(tmp_path / "backup").path
+        shown = f"{refusal.value} {d!r} {d.aio!r} {d.status()} {node.tokens()} {parse_token(token)!r}"
+        node.revoke_token("app")
+    wait_until(lambda: "the token 'app' was revoked" in caplog.text, "it is logged")
+    assert "the token 'app' was created" in caplog.text
+    assert 1 <= caplog.text.count("refused: the token 'app' may not write the key 'other/a'") <= 20
+    node.close()
+    files = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert token[-20:] not in shown + caplog.text and token[-20:].encode() not in files
+    [address] = free_addresses(1)
+    ReplicatedDict.restore(backup, tmp_path / "restored", address=address)
+    restored = ReplicatedDict(tmp_path / "restored", address=address, secret=SECRET + SECRET)
+    with restored, connect(restored, token) as d:
+        assert d.increment("own/a") == 2

@@ -1,0 +1,419 @@
+"""The process that runs the node of a shared dict: who starts it, what it inherits, and when it ends."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+import trustme
+
+import replidict
+from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.node.sharing import attached_runner, launcher
+from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
+from tests.support.processes import is_idle
+from tests.support.share import is_free, kill_node, node_processes, opened, running, served
+
+pytestmark = pytest.mark.slow
+
+SECRET = "known to no other user"
+
+
+def program(path: Path, text: str) -> subprocess.Popen[bytes]:
+    """Start a program with a shared dict `d` in its own process group, and wait until it is ready."""
+    begin = (
+        "import os, signal, sys, time\nfrom replidict import Options, ReplicatedDict\n"
+        f"d = ReplicatedDict({str(path)!r}, share=True, options=Options(durability='process'))\n"
+    )
+    started = subprocess.Popen(
+        [sys.executable, "-c", begin + text], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0
+    )
+    assert started.stdout is not None
+    assert started.stdout.readline() == b"ready\n"
+    return started
+
+
+@pytest.fixture
+def begin_with(tmp_path_factory, monkeypatch):
+    """A function that makes node processes run some code before they open the node."""
+
+    def patch(first):
+        script = (launcher._SCRIPT / "__main__.py").read_text()
+        imported = "    from replidict.node.sharing.node_process import run\n"
+        folder = tmp_path_factory.mktemp("script")
+        (folder / "__main__.py").write_text(script.replace(imported, f"    exec({first!r}, globals())\n{imported}", 1))
+        monkeypatch.setattr(launcher, "_SCRIPT", folder)
+
+    return patch
+
+
+def test_many_start_one(tmp_path: Path) -> None:
+    """If several programs open a new directory at once, one of them starts the node, and all use it."""
+    path = tmp_path / "d"
+    with ThreadPoolExecutor(8) as pool:
+        dicts = list(pool.map(lambda _: opened(path, timeout=60.0), range(8)))
+        assert node_processes(path) == [running(path)]
+        assert sorted(pool.map(lambda d: d.increment("n"), dicts)) == list(range(1, 9))
+        list(pool.map(lambda d: d.close(), dicts))
+    assert is_free(path)
+
+
+@pytest.mark.parametrize("used", [False, True])
+def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
+    """When the last program has closed its dict, the directory is free at once, even if the dict was never used."""
+    with opened(tmp_path / "d") as d, opened(tmp_path / "d"):
+        if used:
+            d["a"] = 1
+    assert is_free(tmp_path / "d")
+
+
+@pytest.mark.parametrize("use", ["", "d['a'] = 1; "])
+def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
+    """When the last program is killed, the node process ends by itself."""
+    with program(tmp_path / "d", f"{use}print('ready', flush=True); time.sleep(600)") as last:
+        last.kill()
+    wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
+
+
+def test_an_unused_node_process_gives_up_the_directory(tmp_path: Path) -> None:
+    """After the last program was killed, another one can open the directory without `share=True`: the node process
+    gives it up."""
+    with program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
+        with pytest.raises(StorageError, match="in use"):
+            opened(tmp_path / "d", share=False)
+        last.kill()
+    with opened(tmp_path / "d", share=False) as d:
+        assert d["a"] == 1
+
+
+def test_a_removed_directory_is_not_created_again(tmp_path: Path) -> None:
+    """If the directory is removed after the last program was killed, the node process ends, and does not create it
+    again."""
+    path = tmp_path / "d"
+    with program(path, "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
+        last.kill()
+    path.rename(tmp_path / "removed")
+    wait_until(lambda: not node_processes(path), "it has ended")
+    assert not path.exists()
+
+
+def test_control_c(tmp_path: Path) -> None:
+    """Ctrl-C interrupts every process in the terminal's foreground group, but not the node process. So the program can
+    still write."""
+    text = """
+try:
+    print("ready", flush=True)
+    while True:
+        time.sleep(0.1)  # a signal that comes just before a long sleep would wait for its end
+except KeyboardInterrupt:
+    d["last"] = 1
+    d.close()
+"""
+    with program(tmp_path / "d", text) as interrupted:
+        os.killpg(interrupted.pid, signal.SIGINT)
+    assert interrupted.returncode == 0
+    assert is_free(tmp_path / "d")
+    with opened(tmp_path / "d") as d:
+        assert d["last"] == 1
+
+
+def test_sigterm_waits_for_the_programs(tmp_path: Path) -> None:
+    """If a service manager sends SIGTERM to all processes at once, the node process ends after the programs that use
+    it."""
+    with opened(tmp_path / "d") as d:
+        d["a"] = 1
+        node = running(tmp_path / "d")
+        os.kill(node, signal.SIGTERM)
+        for number in range(10):
+            d["a"] = number
+        assert running(tmp_path / "d") == node
+    wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
+
+
+def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
+    """The node process inherits no pipe from the program, and has its own working directory and session."""
+    read, write = os.pipe()
+    os.set_inheritable(write, True)
+    with opened(tmp_path / "d"):
+        os.close(write)
+        assert os.read(read, 1) == b""
+        node = running(tmp_path / "d")
+        assert psutil.Process(node).cwd() == "/"
+        assert os.getsid(node) != os.getsid(0)
+    os.close(read)
+
+
+def test_ps_shows_replidict_and_the_directory(tmp_path):
+    """The command line of the node process names this package and the directory, and contains no code."""
+    with opened(tmp_path / "d"):
+        words = psutil.Process(running(tmp_path / "d")).cmdline()
+    assert words[1] == "-PS" and "-c" not in words
+    assert words[-2:] == [str(Path(replidict.__file__).parent / "node" / "sharing"), str(tmp_path / "d")]
+
+
+def test_the_package_may_be_in_a_zip_file(tmp_path):
+    """A program that imports replidict from a zip file, as a zipapp does, can start a node process."""
+    with zipfile.ZipFile(tmp_path / "app.zip", "w") as archive:
+        for file in Path(replidict.__file__).parent.rglob("*.py"):
+            archive.write(file, file.relative_to(Path(replidict.__file__).parents[1]))
+        text = "import replidict\nwith replidict.ReplicatedDict('d', share=True, timeout=60): print(replidict.__file__)"
+        archive.writestr("__main__.py", text)
+    assert b"app.zip" in subprocess.check_output([sys.executable, "app.zip"], cwd=tmp_path)
+
+
+@pytest.mark.parametrize("default", [0.0, 1e-6])
+def test_a_default_timeout_for_sockets_has_no_effect(tmp_path, monkeypatch, default):
+    """No socket of the package depends on `socket.setdefaulttimeout`: neither the one to a new node process that is
+    faster than the program, nor those of attached processes, members and clients."""
+    spawn = os.posix_spawn
+
+    def spawn_and_let_it_run(*arguments, **named):
+        pid = spawn(*arguments, **named)
+        wait_until(lambda: is_idle(pid), "it has to wait, or has exited")
+        return pid
+
+    monkeypatch.setattr(os, "posix_spawn", spawn_and_let_it_run)
+    monkeypatch.setattr(sys, "path", [*sys.path, *["/" + "x" * 200] * 2000])  # more than a socket's buffer holds
+    first, second = free_addresses(2)
+    socket.setdefaulttimeout(default)
+    try:
+        with (
+            opened(tmp_path / "d", address=first, timeout=60.0) as d,
+            opened(tmp_path / "e", address=second, join=first, share=False, timeout=60.0) as member,
+        ):
+            member["large"] = bytes(2**20)
+            assert d.get("large", linearizable=True) == bytes(2**20)
+    finally:
+        socket.setdefaulttimeout(None)
+
+
+@pytest.mark.parametrize("host", ["node process", "serve"])
+def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
+    """If the running node has other security settings than a program gives, a warning names them, without values."""
+    (address,) = free_addresses(1)
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca")
+    ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
+    tls = TLS(cert=tmp_path / "pem", key=tmp_path / "pem", ca=tmp_path / "ca", names=["one"])
+
+    def warning(**arguments):
+        caplog.clear()
+        opened(tmp_path / "d", **arguments).close()
+        assert SECRET not in caplog.text
+        return "".join(re.findall("this program's (.*) has no effect", caplog.text))
+
+    def node(**arguments):
+        if host == "serve":
+            return served(tmp_path / "d", address=address, options=QUICK, **arguments)
+        return opened(tmp_path / "d", address=address, **arguments)
+
+    with node(secret=SECRET):
+        assert warning() == warning(address=address, secret=SECRET.encode()) == ""
+        assert warning(address=address, secret=SECRET + "!") == warning(address=address) == "secret="
+        assert warning(address=address, tls=tls) == "tls=, secret="
+        assert warning(address=address, secret=SECRET, insecure=True, listen=address) == "listen=, insecure="
+    with node(tls=tls):
+        assert warning(address=address, tls=tls) == ""
+        assert warning(address=address, tls=replace(tls, names=["two"])) == "tls="
+
+
+def test_the_secret_is_not_shown(tmp_path: Path) -> None:
+    """The secret is neither in the node process's command line or environment nor in a file."""
+    (address,) = free_addresses(1)
+    with opened(tmp_path / "d", address=address, secret=SECRET) as d:
+        d["a"] = 1
+        node = psutil.Process(running(tmp_path / "d"))
+        assert not [each for each in (*node.cmdline(), *node.environ().values()) if SECRET in each]
+        files = [each for each in (tmp_path / "d").iterdir() if each.is_file()]
+        assert not [each for each in files if SECRET.encode() in each.read_bytes()]
+
+
+def test_the_program_gets_the_errors_of_opening(tmp_path: Path) -> None:
+    """If the node can't be opened, the program gets the same exception as without `share=True`."""
+    (address, other) = free_addresses(2)
+    with opened(tmp_path / "d", address=address) as d:
+        d["a"] = 1
+        with pytest.raises(ReplidictError, match=f"can't listen on {address}: Address already in use"):
+            opened(tmp_path / "e", address=address)
+    with pytest.raises(ValueError, match=rf"replidict recover .* --address {other}"):
+        opened(tmp_path / "d", address=other)
+    (tmp_path / "d" / "replidict.db").write_bytes(b"no database")
+    with pytest.raises(StorageError) as alone:
+        opened(tmp_path / "d", address=address, share=False)
+    with pytest.raises(StorageError) as shared:
+        opened(tmp_path / "d", address=address)
+    assert str(shared.value) == str(alone.value)
+    missing = TLS(cert="missing.pem", key="missing.key", ca="missing.ca")
+    with pytest.raises(SecurityError, match="can't read it"):
+        opened(tmp_path / "f", address=address, tls=missing)
+    assert not (tmp_path / "f").exists()
+
+
+def test_other_settings_than_the_node_has(tmp_path: Path) -> None:
+    """If a program opens a shared dict with other settings than those of the running node, the error names the
+    setting."""
+    (address,) = free_addresses(1)
+    with opened(tmp_path / "d"):
+        with pytest.raises(ValueError, match="durability='process'"):
+            opened(tmp_path / "d", options=Options(), timeout=0.5)
+        with pytest.raises(ValueError, match="lease_reads=False"):
+            opened(tmp_path / "d", options=Options(durability="process", lease_reads=True), timeout=0.5)
+        with pytest.raises(ValueError, match=f"belongs to the node local, not to {address}"):
+            opened(tmp_path / "d", address=address)
+
+
+def test_other_options_that_have_no_effect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If a program gives other options than the running node has, a warning says how to change them."""
+    with opened(tmp_path / "d"):
+        opened(tmp_path / "d", options=replace(QUICK, history_entries=10)).close()  # each program has a history
+        assert "Options(" not in caplog.text
+        opened(tmp_path / "d", options=replace(QUICK, log_retain=10)).close()
+        assert re.search(r"runs with Options\(log_retain=20000\), not 10: .*stop them all", caplog.text)
+
+
+def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a server reloads a program with other options, opening the dict waits until the last program with the old
+    options has closed it."""
+    met = threading.Event()
+    sleep = time.sleep
+
+    def look_again(seconds: float) -> None:
+        if seconds == attached_runner.RECONNECT_DELAY:
+            met.set()
+        sleep(seconds)
+
+    monkeypatch.setattr(time, "sleep", look_again)
+    with ThreadPoolExecutor(1) as pool:
+        with opened(tmp_path / "d") as old:
+            old["a"] = 1
+            reloaded = pool.submit(opened, tmp_path / "d", options=Options(), timeout=60.0)
+            assert met.wait(60)
+        with reloaded.result() as new:
+            assert new["a"] == 1
+
+
+def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
+    """Log records of the node process are logged in the program, under the same logger's name."""
+    begin_with("from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
+    addresses = free_addresses(2)
+    with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
+        assert d.status().address == addresses[0]
+        wait_until(lambda: f"no connection to {addresses[1]}" in caplog.text, "it is logged here")
+    assert {record.name for record in caplog.records} >= {"replidict.runtime.logging_thread"}
+
+
+def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
+    """A forked child can't open its parent's directory for itself, even after the parent has closed it, because SQLite
+    forbids that. With `share=True` it can."""
+    d: Dict = ReplicatedDict(tmp_path / "d", options=QUICK)
+    d["a"] = 1
+    closed, close = os.pipe()
+    answer, say = os.pipe()
+    child = os.fork()
+    if not child:
+        os.close(close)
+        os.read(closed, 1)  # until the parent has closed the dict
+        try:
+            opened(tmp_path / "d", share=False)
+        except StorageError as error:
+            os.write(say, str(error).encode())
+        with opened(tmp_path / "d") as shared:
+            os.write(say, f"; {shared['a']}".encode())
+        os._exit(0)
+    os.close(say)
+    d.close()
+    os.close(close)
+    with open(answer) as file:
+        assert re.search("forked while its parent had the node open.*share=True.*; 1$", file.read())
+    os.waitpid(child, 0)
+    os.close(closed)
+
+
+def test_killed_again_and_again(tmp_path: Path) -> None:
+    """Every write that has returned is kept, and applied once, however often the node process is killed."""
+    with opened(tmp_path / "d", timeout=60.0) as d, ThreadPoolExecutor(1) as pool:
+        written = pool.submit(lambda: [d.increment("n") for _ in range(1000)])
+        for _ in range(3):
+            kill_node(tmp_path / "d")
+        assert written.result() == list(range(1, 1001))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process be the parent of all below it")
+def test_the_first_process_of_a_container(tmp_path: Path) -> None:
+    """If the program adopts orphaned processes, as the first process in a container does, it leaves no zombie of the
+    node process."""
+    text = """
+import ctypes
+from pathlib import Path
+assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0  # PR_SET_CHILD_SUBREAPER
+d.close()
+children = Path(f"/proc/self/task/{os.getpid()}/children")
+for use in ("kill", "close"):
+    with ReplicatedDict("d", share=True) as d:
+        d["a"] = 1
+        (node,) = children.read_text().split()
+        if use == "kill":
+            os.kill(int(node), signal.SIGKILL)
+            d["a"] = 2
+            assert children.read_text().split() not in ([], [node])
+            assert len(children.read_text().split()) == 1
+    assert children.read_text() == ""
+print("ready", flush=True)
+"""
+    with program(tmp_path / "e", f"os.chdir({str(tmp_path)!r})\n{text}") as first:
+        pass
+    assert first.returncode == 0
+
+
+def test_a_node_that_fails_again(tmp_path, begin_with):
+    """If the disk fails, the node is started again, once. If it soon fails again, every call raises the reason."""
+    fail = """
+from replidict.errors import StorageError
+from replidict.storage.store import Store
+def commit(self, commit_index=0, commit=Store.commit):
+    if self.log.appended_bytes > 100_000:
+        raise StorageError("no space left")
+    return commit(self, commit_index)
+Store.commit = commit
+"""
+    begin_with(fail)
+    stopped: list[ReplidictError] = []
+    with opened(tmp_path / "d", timeout=60.0) as d:
+        d.on_stop(stopped.append)
+        d["a"] = 1
+        with pytest.raises(StorageError, match=r"may or may not be applied: .*no space left"):
+            d["large"] = bytes(200_000)
+        with pytest.raises(StorageError, match="no space left"):
+            d["b"] = 1
+        wait_until(lambda: bool(stopped), "on_stop is called")
+        with opened(tmp_path / "d") as again:
+            assert again["a"] == 1
+
+
+def test_a_node_process_that_fails_at_once(tmp_path, begin_with):
+    """If the new interpreter fails, the program's exception contains what it printed."""
+    begin_with("import nothing_of_that_name")
+    with pytest.raises(ReplidictError, match="No module named 'nothing_of_that_name'"):
+        opened(tmp_path / "d")
+    assert is_free(tmp_path / "d")
+
+
+def test_a_node_process_that_is_killed_at_once(tmp_path, begin_with):
+    """If the node process is killed while it starts, the program starts another one."""
+    once = str(tmp_path / "once")
+    begin_with(f"if not os.path.exists({once!r}): os.mkdir({once!r}); os.kill(os.getpid(), 9)")
+    with opened(tmp_path / "d", timeout=60.0) as d:
+        assert d.set("a", 1) == 1
+    assert Path(once).exists()

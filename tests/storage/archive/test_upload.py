@@ -1,0 +1,430 @@
+"""What the uploader puts into an archive, with an archive in memory and a node that is only a list of entries."""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from contextlib import contextmanager, nullcontext
+from itertools import count, product
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from replidict import Options, ReplidictError, StorageError
+from replidict.messages.peer_messages import Entry
+from replidict.storage.archive import sources, upload
+from replidict.storage.archive.files import read_segment
+from replidict.storage.archive.parts import parts_of
+from replidict.storage.archive.stamps import Stamp, stamped
+from replidict.storage.archive.upload import NodeFacts, Uploader
+
+HOUR = 3600
+SNAPSHOT = struct.pack(">16sH10xI", b"SQLite format 3", 4096, 2).ljust(8192)  # two pages
+
+
+class Memory:
+    """An archive that counts its requests, and can fail the one with a given number. It has no clock by default."""
+
+    def __init__(self, shared=None, prefix=""):
+        self.shared = shared or SimpleNamespace(files={}, requests=Counter(), fails_at=None, times={}, now=None)
+        self.files = self.shared.files
+        self.requests = self.shared.requests
+        self._prefix = prefix
+
+    def __str__(self):
+        return f"memory/{self._prefix}".rstrip("/")
+
+    def _request(self, kind):
+        self.requests[kind] += 1
+        if self.requests.total() == self.shared.fails_at:
+            raise OSError("unreachable")
+
+    def sizes(self):
+        self._request("list")
+        return {
+            name.removeprefix(self._prefix): len(data)
+            for name, data in self.files.items()
+            if name.startswith(self._prefix)
+        }
+
+    def folders(self):
+        return list({name.partition("/")[0] for name in self.sizes()})
+
+    def read(self, name, limit=None):
+        return self.files[self._prefix + name][:limit]
+
+    def local(self, name):
+        return nullcontext(SimpleNamespace(stat=lambda: SimpleNamespace(st_size=len(self.read(name)))))
+
+    def written_at(self, name):
+        return self.shared.times[self._prefix + name]
+
+    def write(self, name, content):
+        self._request("write")
+        self.shared.times[self._prefix + name] = self.shared.now and self.shared.now()
+        self.files[self._prefix + name] = content
+        self._request("answer")
+
+    def remove(self, name):
+        self._request("remove")
+        self.files.pop(self._prefix + name, None)
+
+    def sub(self, name):
+        return Memory(self.shared, f"{name}/")
+
+
+class Node:
+    """A node that has the entries after `oldest`, and has applied all but the last `behind`."""
+
+    restore_advice = "replidict restore memory"
+
+    def __init__(self, identity="a" * 32, cluster_id="1" * 32, log=(), revision=0):
+        self.identity = identity
+        self.cluster_id = cluster_id
+        self.revision = revision
+        self.log = list(log)
+        self.terms = {}
+        self.oldest = 0
+        self.behind = 0
+        self.time = 1.8e9
+        self.has_room = True
+
+    def write(self, count=1, seconds=10):
+        for _ in range(count):
+            command = stamped(msgspec.msgpack.encode([len(self.log)]), Stamp(self.time, 0, 0, 0))
+            self.log.append(Entry(len(self.log) + 1, 1, command))
+        self.time += seconds
+        return len(self.log)
+
+    def uploader(self, archive, **options):
+        return Uploader(archive, self, Options(**options), lambda: self.time)
+
+    def facts(self):
+        return NodeFacts(self.identity, self.cluster_id, len(self.log) - self.behind, self.revision)
+
+    def replays_from_start(self):
+        return not self.revision
+
+    def recovered_up_to(self):
+        return len(self.log)
+
+    def snapshot_bytes(self):
+        return 0
+
+    def term_id(self, index):
+        return self.terms.get(index, "")
+
+    def catch_up(self):
+        self.behind = 0
+
+    def entries_after(self, index):
+        return self.log[index : index + 7] if index >= self.oldest else None
+
+    @contextmanager
+    def snapshot(self):
+        if not self.has_room:
+            raise ReplidictError("the disk is full")
+        yield SimpleNamespace(index=len(self.log), revision=self.revision, path=SNAPSHOT, size=len(SNAPSHOT))
+
+
+def restorable(archive, node):
+    """Return the indexes whose state can be rebuilt from the latest part. Its entries must be those of the node."""
+    archive.shared.fails_at = None
+    part, (_, files) = max(parts_of(archive).items())
+    entries = {entry.index: entry for file in files.segments for entry in read_segment(archive.sub(part.name), file)}
+    assert all(entry == node.log[index - 1] for index, entry in entries.items())
+    found = {0, *(file.index for file in files.snapshots)}
+    for index in sorted(entries):
+        if index - 1 in found:
+            found.add(index)
+    return sorted(found - {0})
+
+
+def between(first, last):
+    return list(range(first, last + 1))
+
+
+@pytest.fixture(autouse=True)
+def no_time_passes(monkeypatch):
+    monkeypatch.setattr(upload, "clock", lambda: 0.0)
+
+
+@pytest.fixture
+def archive():
+    return Memory()
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+def test_uploaders_continue_each_other_and_may_overlap(archive, node):
+    """Two members that both believe it is their turn leave a complete archive, and a third continues it."""
+    one = node.uploader(archive)
+    other = node.uploader(archive)
+    for uploader in [one, other, other, one, other]:
+        uploader.upload(node.write(3))
+    before = archive.requests["write"]
+    node.uploader(archive).upload(node.write(20))
+    assert archive.requests["write"] == before + 1
+    assert restorable(archive, node) == between(1, 35)
+
+
+def test_any_request_may_fail():
+    """Whichever request fails, before or after it has taken effect, the next upload and pruning make up for it."""
+    for fails_at in count(1):
+        archive = Memory()
+        node = Node()
+        archive.shared.fails_at = fails_at
+        uploader = node.uploader(archive, archive_retain=40.0)
+        failures = 0
+        for _ in range(14):
+            try:
+                uploader.upload(node.write(2))
+                uploader.tidy()
+            except OSError:
+                failures += 1
+        if not failures:
+            assert fails_at > 50
+            break
+        uploader.upload(node.write())
+        assert set(between(22, 29)) <= set(restorable(archive, node)), fails_at
+
+
+def test_a_gap_is_bridged_by_a_snapshot_and_filled_by_another_member(archive, node):
+    node.uploader(archive).upload(node.write(5))
+    node.oldest = node.write(5)
+    newcomer = node.uploader(archive)
+    newcomer.upload(node.write(2))
+    newcomer.upload(node.write(2))
+    assert (restorable(archive, node), newcomer.gap) == ([*between(1, 5), 12, 13, 14], 12)
+    node.oldest = 0
+    node.uploader(archive).fill()
+    newcomer.tidy()
+    assert (restorable(archive, node), newcomer.gap) == (between(1, 14), 0)
+
+
+def test_days_of_uploads_keep_the_archive_small(archive, node):
+    """An upload is one request. Segments are merged, and the archive reaches back as far as it must and little more."""
+    uploader = node.uploader(archive, archive_retain=4 * HOUR)
+    for number in range(1, 8 * 360 + 1):
+        uploader.upload(node.write())
+        if number % 60 == 0:
+            uploader.tidy()
+    assert archive.requests["write"] < 1.03 * number and archive.requests["list"] <= 2 * (number // 60 + 1)
+    assert len(archive.files) < 5 * 6 + 6 + 2 * upload.MERGE_AFTER
+    reached = restorable(archive, node)
+    assert reached == between(reached[0], number) and 4 * 360 <= len(reached) <= 5 * 360 + 2
+
+
+def test_merging_brings_back_nothing_that_was_pruned(archive, node):
+    """With rare writes, the first small segments are deleted before there are enough to merge."""
+    uploader = node.uploader(archive, archive_retain=4 * HOUR)
+    for number in range(1, upload.MERGE_AFTER + 2):
+        uploader.upload(node.write(seconds=2 * HOUR))
+        uploader.tidy()
+        assert min(number, 3) <= len(restorable(archive, node)) <= 5, number
+
+
+def test_pruning_spares_the_newest_snapshot_and_its_log(archive, node):
+    """It uploads nothing, however long the dict is idle, and removes what a killed uploader has left."""
+    uploader = node.uploader(archive, archive_retain=HOUR)
+    for seconds in (HOUR, HOUR, 1, 1):
+        uploader.upload(node.write(seconds=seconds))
+    [part] = archive.folders()
+    archive.files[f"{part}/.abandoned.part"] = b""
+    writes = archive.requests["write"]
+    node.time += 1000 * HOUR
+    uploader.tidy()
+    assert (restorable(archive, node), len(archive.files), archive.requests["write"]) == ([2, 3, 4], 3, writes)
+
+
+@pytest.mark.parametrize("wrong_by", [-100 * HOUR, 100 * HOUR])
+def test_a_wrong_clock_neither_shortens_the_archive_nor_lets_it_grow(archive, node, wrong_by):
+    """For one upload, the member that uploads has a clock that is off by days."""
+    archive.shared.now = lambda: node.time
+    options = Options(archive_retain=8 * HOUR)
+    for hour in range(1, 31):
+        uploader = Uploader(archive, node, options, lambda off=wrong_by * (hour == 10): node.time + off)
+        uploader.upload(node.write(seconds=HOUR))
+        uploader.tidy()
+        assert min(hour, 8) <= len(restorable(archive, node)) <= 13, hour
+
+
+@pytest.mark.parametrize("hours", [[10], range(10, 16)], ids=["once", "for several snapshots"])
+@pytest.mark.parametrize("wrong_by", [-1.8e9, -100 * HOUR, 100 * HOUR, 10_000 * HOUR])
+def test_a_wrong_clock_does_not_shorten_an_archive_that_shares_it(archive, node, wrong_by, hours):
+    """For a while, the stamps, the names and the times of the files are all wrong, as in a local folder."""
+    archive.shared.now = lambda: node.time
+    for hour in range(1, 31):
+        off = wrong_by * (hour in hours)
+        node.time += off
+        uploader = node.uploader(archive, archive_retain=8 * HOUR)
+        uploader.upload(node.write(seconds=HOUR))
+        uploader.tidy()
+        node.time -= off
+        assert min(hour, 8) <= len(restorable(archive, node)) <= 13 + len(hours), hour
+
+
+def test_a_long_log_gets_a_snapshot_if_the_node_can_make_one(archive, node, monkeypatch, caplog):
+    monkeypatch.setattr(upload, "LONG_LOG_BYTES", 10 * upload.ENTRY_BYTES)
+    node.has_room = False
+    node.uploader(archive).upload(node.write(10))
+    assert restorable(archive, node) == between(1, 10) and "gets no new snapshot for now" in caplog.text
+    node.has_room = True
+    node.uploader(archive).upload(node.write())
+    assert SNAPSHOT in archive.files.values()
+
+
+def test_a_full_archive_does_not_keep_the_node_making_snapshots(archive, node, monkeypatch):
+    """Here, a snapshot takes ten seconds to make."""
+    node.revision = 10**15
+    make = node.snapshot
+    began = node.time
+    monkeypatch.setattr(upload, "clock", lambda: node.time)
+    monkeypatch.setattr(node, "snapshot", lambda: node.write(seconds=10) and make())
+    uploader = node.uploader(archive)
+    archive.shared.fails_at = 2
+    for error in (OSError, ReplidictError):
+        with pytest.raises(error):
+            uploader.upload(1)
+    assert node.time == began + 10
+    uploader.upload(node.write(seconds=60))
+    assert restorable(archive, node) == [3]
+
+
+@pytest.mark.parametrize("lost", [slice(None), slice(1), slice(1, 2), slice(2, 3)])
+def test_files_that_disappear_are_replaced(archive, node, lost):
+    """Even if the dict is idle, and the node no longer has the entries."""
+    uploader = node.uploader(archive)
+    for _ in range(3):
+        uploader.upload(node.write())
+    for name in sorted(archive.files)[lost]:
+        del archive.files[name]
+    node.oldest = 3
+    uploader.tidy()
+    assert restorable(archive, node)[-1] == 3
+
+
+def test_a_cluster_uploads_only_to_its_own_archive_or_that_of_its_ancestor(archive, node):
+    """A restored cluster gets a part of its own. The old one keeps to its part."""
+    node.uploader(archive).upload(node.write(2))
+    before = dict(archive.files)
+    stranger = Node("b" * 32, node.cluster_id)
+    with pytest.raises(StorageError, match=r"another cluster.*replidict restore memory"):
+        stranger.uploader(archive).upload(stranger.write(5))
+    assert archive.files == before
+
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    elsewhere = Memory()
+    for place in (archive, elsewhere):
+        uploader = restored.uploader(place, archive_retain=1.0)
+        uploader.upload(restored.write())
+        uploader.tidy()
+    assert before.items() < archive.files.items() and restorable(archive, restored) == [3]
+    node.uploader(archive).upload(node.write(5))
+    assert restorable(archive, restored) == [3]
+    with pytest.raises(StorageError, match="another cluster"):
+        node.uploader(elsewhere).upload(1)
+
+
+def read_part(archive, monkeypatch):
+    """Return the number of the part that readers get."""
+    monkeypatch.setattr(sources, "place_at", lambda location: archive)
+    return int(sources.open_source("memory").name.removeprefix("memory/")[:4])
+
+
+@pytest.mark.parametrize("old_cluster", ["writes", "is idle"])
+def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, monkeypatch, caplog, old_cluster):
+    """The old cluster logs that. If it has uploaded since, readers are warned, because the new one may be a trial."""
+    running = node.uploader(archive)
+    running.upload(node.write(2))
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.uploader(archive).upload(restored.write(seconds=0))
+    if old_cluster == "writes":
+        running.upload(node.write())
+    before = dict(archive.files)
+    for _ in range(2):
+        running.tidy()
+    assert archive.files == before and caplog.text.count("no longer get this cluster's part 0001-") == 1
+    assert read_part(archive, monkeypatch) == 2
+    assert ("had begun: memory/0001-" in caplog.text) == (old_cluster == "writes")
+
+
+def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
+    node.uploader(archive).upload(node.write(2))
+    mounted = dict(archive.files)
+    stranger = Node("0" * 32)
+    archive.files.clear()
+    uploader = stranger.uploader(archive)
+    uploader.upload(stranger.write())
+    archive.files.clear()
+    archive.files.update(mounted)
+    uploader.upload(stranger.write())
+    uploader.tidy()
+    with pytest.raises(StorageError, match=r"memory/0001-0000.*memory/0001-aaaa"):
+        read_part(archive, monkeypatch)
+    restored = Node(node.identity, "2" * 32, node.log, revision=10**15)
+    restored.time = node.time + 60
+    restored.uploader(archive).upload(restored.write())
+    assert read_part(archive, monkeypatch) == 2
+
+
+@pytest.mark.parametrize("written_since", [1, 9])
+def test_a_cluster_that_was_put_back_begins_a_new_part(archive, node, written_since):
+    """Its entries never mix with those that had the same indexes. A member that is merely behind keeps the part."""
+    node.uploader(archive).upload(node.write(6))
+    node.behind = 3
+    node.uploader(archive).upload(3)
+    assert len(archive.folders()) == 1
+    del node.log[3:]
+    node.terms = dict.fromkeys(range(4, 20), "another term")
+    for _ in range(2):
+        node.uploader(archive).upload(node.write(written_since))
+    assert len(archive.folders()) == 2 and restorable(archive, node) == between(3 + written_since, len(node.log))
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(("damaged", "length"), [*product(range(3), [0, 30]), (0, 4096)])
+def test_a_file_that_was_cut_short_is_replaced(archive, node, damaged, length, is_restarted):
+    """It may be the snapshot or a segment. Until it is replaced, the archive doesn't count as up to date."""
+    node.revision = 10**15
+    uploader = node.uploader(archive)
+    for _ in range(3):
+        uploader.upload(node.write())
+    name = sorted(archive.files)[damaged]
+    cut = archive.files[name][:length]
+    archive.files[name] = cut
+    uploader = node.uploader(archive) if is_restarted else uploader
+    node.has_room = False
+    with pytest.raises(ReplidictError):
+        uploader.tidy()
+    assert uploader.reached == 0 and name in archive.files
+    node.has_room = True
+    uploader.tidy()
+    assert uploader.reached == restorable(archive, node)[-1] == 3 and cut not in archive.files.values()
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_the_segments_of_short_runs_are_merged(archive, node, has_history):
+    """Each run uploads one segment, and knows nothing of the earlier runs."""
+    for _ in range(200):
+        node.oldest = 0 if has_history else len(node.log)
+        uploader = node.uploader(archive)
+        uploader.upload(node.write(seconds=60))
+        uploader.tidy()
+    assert restorable(archive, node) == between(1, 200) and len(archive.files) < upload.MERGE_AFTER + 5
+
+
+def test_short_runs_also_check_the_older_segments(archive, node):
+    """Each run reads only a few segments, and doesn't know which ones the earlier runs have read."""
+    for _ in range(upload.CHECK_AT_ONCE + 1):
+        node.uploader(archive).upload(node.write())
+    name = min(archive.files)
+    cut = archive.files[name][:30]
+    archive.files[name] = cut
+    for _ in range(20):
+        node.uploader(archive).tidy()
+    assert cut not in archive.files.values() and restorable(archive, node)[-1] == len(node.log)

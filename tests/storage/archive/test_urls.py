@@ -1,0 +1,229 @@
+"""An archive at a URL. `tests/chaos/test_archive.py` uses a real S3 server."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+import uuid
+from urllib.parse import urlsplit
+
+import fsspec
+import paramiko
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+
+from replidict import Archive, StorageError
+from replidict.storage.archive.files import listing
+from replidict.storage.archive.urls import place_at, shown, upload_location, without_credentials
+from tests.support.archives import sftp_server
+from tests.support.clusters import wait_until
+from tests.support.concurrency import run
+
+SEGMENT = "000000000001-000000000002-20260101T000000Z.log"
+
+
+class Broken(MemoryFileSystem):
+    """A driver that quotes its credentials when it fails, and that fails in the middle of a file."""
+
+    protocol = "broken"
+
+    @classmethod
+    def _strip_protocol(cls, path):
+        return super()._strip_protocol(path.rpartition("@")[2].removeprefix("broken://"))
+
+    @staticmethod
+    def _get_kwargs_from_urls(path):
+        return {"url": path}
+
+    def cat_file(self, path):
+        raise RuntimeError(f"refused: {self.storage_options}")
+
+    def pipe_file(self, path, value):
+        super().pipe_file(path, value[:1])
+        raise ConnectionError("cut off")
+
+
+fsspec.register_implementation("broken", Broken, clobber=True)
+
+
+@pytest.fixture
+def sftp(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with sftp_server(tmp_path) as server:
+        yield server
+
+
+@pytest.mark.parametrize("form", ["{folder}", "file://{folder}", "local://{folder}", "memory://{name}/dict/", "{sftp}"])
+def test_every_kind_of_place_keeps_files(tmp_path, sftp, form):
+    """A reader sees at once what another has written or removed."""
+    location = form.format(folder=(tmp_path / "archive").as_posix(), name=uuid.uuid4().hex, sftp=sftp[0])
+    writer = place_at(location)
+    reader = place_at(location)
+    assert (reader.names(), reader.folders()) == ([], [])
+    (tmp_path / "file").write_bytes(b"copied")
+    writer.sub("part").write("a", b"written")
+    writer.sub("part").write("b", tmp_path / "file")
+    assert (reader.sizes(), reader.folders()) == ({"part/a": 7, "part/b": 6}, ["part"])
+    with reader.sub("part").local("b") as path:
+        assert (reader.read("part/a"), path.read_bytes()) == (b"written", b"copied")
+    assert (reader.read("part/a", 4), reader.read("part/a", 100)) == (b"writ", b"written")
+    assert reader.written_at("part/a") <= reader.written_at("part/b")
+    for _ in range(2):
+        writer.remove("part/a")
+    assert reader.sub("part").names() == ["b"]
+    with pytest.raises(FileNotFoundError):
+        reader.read("part/a")
+
+
+def test_half_a_file_is_not_taken_for_a_segment():
+    place = place_at(f"broken://{uuid.uuid4().hex}")
+    with pytest.raises(OSError, match="cut off"):
+        place.write(SEGMENT, b"entries")
+    assert len(place.names()) == 1 and not any(listing(place.names()))
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("s3://key:se/cr+et@bucket/dict/", "s3://bucket/dict"),
+        ("sftp://me:p@ss?w#rd@host:22/dict", "sftp://host:22/dict"),
+        ("https://token@host/dict", "https://host/dict"),
+        ("az://container/dict?sas_token=secret&anon=false", "az://container/dict"),
+        ("s3://bucket/me@work", "s3://bucket/me@work"),
+    ],
+)
+def test_a_url_is_shown_without_credentials(url, expected):
+    assert shown(url) == expected
+
+
+def test_a_driver_cannot_reveal_credentials():
+    """Neither an error nor its traceback has the password or an option of the URL, which the driver does get."""
+    url = "broken://me:hunter%402@host/dict?token=sesame&anon=false"
+    with pytest.raises(OSError, match=r"refused: .*me:\*\*\*@host.*'token': '\*\*\*', 'anon': False") as caught:
+        place_at(url).read("a")
+    told = "".join(traceback.format_exception(caught.value)) + str(place_at(url)) + repr(place_at(url))
+    assert "hunter" not in told and "sesame" not in told
+
+
+AT_EXIT = """
+import asyncio, atexit, fsspec, fsspec.asyn
+from replidict.storage.archive.urls import place_at
+
+class LooksUp(fsspec.asyn.AsyncFileSystem):
+    async def _cat_file(self, path):
+        await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 80)
+        return b"found"
+
+fsspec.register_implementation("lookup", LooksUp)
+place = place_at("lookup://bucket")
+place.read("a")
+atexit.register(lambda: print(place.read("a").decode()))
+"""
+
+
+def test_a_driver_can_connect_while_the_program_exits():
+    """That is when a dict that was left open makes its last upload."""
+    assert run(AT_EXIT).stdout == "found\n"
+
+
+@pytest.mark.parametrize("missing", ["fsspec", "driver"])
+def test_a_missing_package_is_named(monkeypatch, missing):
+    if missing == "fsspec":
+        monkeypatch.setitem(sys.modules, "fsspec", None)
+    monkeypatch.setitem(sys.modules, "gcsfs", None)
+    with pytest.raises(StorageError, match=r"^gs://bucket/dict needs .*pip install fsspec gcsfs$"):
+        place_at("gs://bucket/dict?token=secret")
+
+
+@pytest.mark.parametrize(
+    "archive",
+    ["", 1, b"folder", "s3://", "s3:/me:hunter2@bucket", "cache::s3://bucket", "s4://me:hunter2@bucket", "node/a"],
+)
+def test_a_wrong_location_is_refused(tmp_path, monkeypatch, archive):
+    """That includes a URL that `Path` has mangled, and a folder in the node's own directory."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match=r"archive|protocol") as caught:
+        upload_location(archive, "node")
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("sftp://me@127.0.0.1/dict#2", "cut off at # or &"),
+        ("memory://dict&anon=true", "put . before the first option"),
+        ("memory://dict?token=sesame&token=b", "token= is repeated"),
+        ("sftp://me:a@127.0.0.1/dict?password=sesame", "password= is ignored"),
+        ("memory://dict?endpointurl=sesame", "Did you mean endpoint_url="),
+        ("me:sesame@vault:/dict", "looks remote.*sftp://user@host/dict"),
+        ("file://vault/dict", "not on a host"),
+        ("file:///dict?token=sesame", "takes no options"),
+    ],
+)
+def test_a_slip_in_a_url_is_warned_of(url, why):
+    """The warning shows no credentials."""
+    with pytest.warns(UserWarning, match=why) as caught:
+        place_at(url)
+    assert "sesame" not in str(caught[0].message)
+
+
+def test_numbers_in_a_url_are_numbers_unless_they_are_credentials():
+    """What is not secret stays in the URL that a node notes in its directory."""
+    url = "broken://host/dict?timeout=2.5&block_size=4096&anon=False&password=123456"
+    with pytest.raises(OSError, match=r"'timeout': 2.5, 'block_size': 4096, 'anon': False, 'password': '\*\*\*'"):
+        place_at(url).read("a")
+    assert without_credentials(url) == url.removesuffix("&password=123456")
+
+
+def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
+    """The server may end a connection, refuse a password or a write, or show another key than `known_hosts` has."""
+    url, sessions = sftp
+    place = place_at(url)
+    place.write("a", b"1")
+    assert (tmp_path / "dict").stat().st_mode & 0o077 == 0
+    sessions[0].close()
+    wait_until(lambda: not place._system._opened[0].is_connected(), "the client has noticed")
+    assert place.read("a") == b"1"
+    with pytest.raises(OSError):
+        place.sub("folder").write("a", b"2")
+        place.write("folder", b"2")
+    with pytest.raises(OSError, match="Authentication"):
+        place_at(url.replace("word", "")).names()
+    key = paramiko.ECDSAKey.generate()
+    (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{urlsplit(url).port} {key.get_name()} {key.get_base64()}")
+    with pytest.raises(OSError, match="has changed"):
+        place.names()
+    wait_until(lambda: not any(each.is_active() for each in sessions), "all connections are closed")
+
+
+def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
+    """paramiko ends its connections at exit, which is when the last upload is made."""
+    run(f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1")
+    assert Archive(sftp[0]).at() == {"k": 1}
+
+
+@pytest.mark.parametrize(("home", "remedy"), [(".", "ssh-keygen -R"), ("missing", "restart this process")])
+def test_a_changed_host_key_is_refused(tmp_path, monkeypatch, home, remedy):
+    """The first key is trusted. If it can't be saved, the process remembers it."""
+    monkeypatch.setenv("HOME", str(tmp_path / home))
+    monkeypatch.setattr("replidict.storage.archive.host_keys._unsaved", {})
+    with sftp_server(tmp_path) as (url, _):
+        place_at(url).write("file", b"1")
+        assert place_at(url).read("file") == b"1"
+    with sftp_server(tmp_path, urlsplit(url).port) as (_, sessions):
+        with pytest.raises(OSError, match=f"host key .* has changed.*{remedy}"):
+            place_at(url).read("file")
+        assert not any(each.auth_handler and each.auth_handler.auth_username for each in sessions)
+
+
+def test_a_host_key_is_appended_to_known_hosts(sftp, tmp_path):
+    """What the file had is kept, even without a final newline. `reject` accepts only a host that is listed."""
+    url, _ = sftp
+    known_hosts = tmp_path / ".ssh" / "known_hosts"
+    known_hosts.parent.mkdir()
+    known_hosts.write_text("# a comment")
+    strict = place_at(f"{url}&host_key_policy=reject")
+    with pytest.raises(OSError, match="not found in known_hosts"):
+        strict.folders()
+    assert place_at(url).folders() == strict.folders() == []
+    assert known_hosts.read_text().startswith("# a comment\n[127.0.0.1]:")
