@@ -32,6 +32,7 @@ import msgspec
 from replidict.options import Options
 from replidict.runtime.operating_system import BINARY
 from replidict.storage.store import Store
+from replidict.version import __version__
 
 NAME = "last-run"
 
@@ -61,9 +62,10 @@ class _RunRecord(msgspec.Struct):
     """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
     leases: list[tuple[int, int]] = []
     """The start and the end of each range from which a process has taken its lease ids."""
-    wait_for_programs: tuple[int, float] | None = None
+    wait_for_programs: tuple[int, float] | None = msgspec.field(default=None, name=f"wait_for_programs_{__version__}")
     """The highest feature level that only the wait for old programs holds back, and when that began on the boot clock.
-    The wait is void if an earlier release has run since. So each release needs a new name for this field."""
+    The wait is void if an earlier release has run since. Each release drops the others' fields, as it doesn't know
+    their names."""
     limits: dict[str, int | None] = {}
     """The `LIMITS` with which a program last ran the node, if that has no address."""
     is_closed: bool = False

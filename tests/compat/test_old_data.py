@@ -35,7 +35,7 @@ pytestmark = pytest.mark.mostly_slow
 DATA = Path(__file__).parent / "data"
 
 
-@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -124,7 +124,7 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.
     assert held_by_a_node(path, address=address) == expected(release, "member")
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 @pytest.mark.parametrize("name", ["closed", "killed"])
 def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
     """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
@@ -152,14 +152,14 @@ def assert_has_job_states_and_types(d: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) -> None:
     """Failed jobs keep their error, unique jobs their name, and typed values their fields."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
         assert_has_job_states_and_types(d)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_an_export(tmp_path: Path, release: str) -> None:
     """An export can be imported, with its keys, values, order, deadlines and jobs."""
     with cluster(tmp_path, 1) as (d,):
@@ -168,11 +168,11 @@ def test_an_export(tmp_path: Path, release: str) -> None:
         assert [entry[:2] for entry in held(d)] == [entry[:2] for entry in expected(release, "member")]
         assert d.ttl("expiring") > 10**9 - 600
         assert_has_job_states_and_types(d)
-        if release in ("0.6.0", "0.7.0"):
+        if release in ("0.6.0", "0.7.0", "0.8.0"):
             assert_has_celery_backlog(d)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
     """The values of a custom codec are read with that codec, and still protected from a program without it."""
     path = unpacked(release, "codec", tmp_path)
@@ -183,7 +183,7 @@ def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["archive", "closed"])
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_an_archive_and_a_local_history(tmp_path: Path, release: str, name: str) -> None:
     """Either can be restored, with its keys, jobs and tokens, and has the earlier values of a key."""
     source = unpacked(release, name, tmp_path)
@@ -207,7 +207,7 @@ def assert_has_celery_backlog(d: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed", "backup", "archive"])
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0"])
 def test_quotas_and_a_celery_backlog(tmp_path: Path, release: str, name: str) -> None:
     """A quota still refuses, or evicts its oldest key. Tasks keep their queue and their order."""
     path = unpacked(release, name, tmp_path)
