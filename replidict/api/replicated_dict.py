@@ -1484,7 +1484,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         completed on any node before this call.
 
         A function that reads a key through `t` and then writes it through the dict conflicts with itself. That gives a
-        warning, and `TransactionConflict` if it happens again.
+        warning, and each further run may repeat the write.
 
         Args:
             function: Called with a `Transaction` and `args`.

@@ -6,7 +6,7 @@ Rules:
 2. After `LOSSES` conflicts, the call waits for its turn instead (see `calls.turns`). So does a call whose keys
    others are already taking turns at.
 3. A body that changes what it has read through the dict itself conflicts with itself, and each run repeats that write.
-   The first such run gives a warning, and the second ends the call.
+   The first such run gives a warning. The call goes on, because a later run may not repeat the write.
 """
 
 from __future__ import annotations
@@ -113,8 +113,9 @@ class Body:
             "through t, and then wrote there through the dict itself or in a nested transaction"
         )
 
-    def own_conflict(self, keys: Sequence[Hashable], times: str = "once") -> TransactionConflict:
-        """Return the error for a body that has `slips`, and so conflicts on `keys`."""
+    def own_conflict(self, keys: Sequence[Hashable], runs: int = 1) -> TransactionConflict:
+        """Return the error for a body that has had `slips` in this many runs, and so conflicts on `keys`."""
+        times = "once" if runs == 1 else f"{runs} times"
         text = f"{self.slip}. Those writes were made {times}, and the transaction's own were not. {USE_T}"
         return conflict(keys, text)
 
@@ -195,7 +196,7 @@ class Attempts:
 
     _turns: Turns | None = None  # created when it is first needed, which most calls never do
     _takes_turns = True
-    _has_slipped = False
+    _slipped_runs = 0
 
     def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
         """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
@@ -251,7 +252,7 @@ class Attempts:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
         conflict was over the whole dict.
 
-        Raises `TransactionConflict` if no time or no attempts are left, or if the body keeps conflicting with itself.
+        Raises `TransactionConflict` if no time or no attempts are left.
         """
         pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
         is_last = self._runs == self._most or self._clock() + pause >= self._deadline
@@ -260,7 +261,7 @@ class Attempts:
         if is_last:
             within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
             attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
-            written = "only the body's writes to the dict itself were made" if self._has_slipped else None
+            written = "only the body's writes to the dict itself were made" if self._slipped_runs else None
             raise conflict(keys, f"so it was in {attempts}{within}, and {written or 'nothing was written'}")
         turns = self._own_turns()
         if turns is not None and (self._runs >= LOSSES or turns.locked(keys) is not None):
@@ -286,7 +287,8 @@ class Attempts:
 
     def _report_slip(self, keys: Sequence[Hashable], body: Body, is_last: bool) -> None:
         """Warn of a body that has conflicted with itself, or raise an error if it won't run again (rule 3)."""
-        if self._has_slipped or is_last:
-            raise body.own_conflict(keys, "twice" if self._has_slipped else "once")
-        self._has_slipped = True
-        warn_caller(f"{body.slip}. That write was made, and is made again if the next run repeats it. {USE_T}")
+        self._slipped_runs += 1
+        if is_last:
+            raise body.own_conflict(keys, self._slipped_runs)
+        if self._slipped_runs == 1:
+            warn_caller(f"{body.slip}. That write was made, and is made again if the next run repeats it. {USE_T}")

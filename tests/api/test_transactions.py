@@ -665,22 +665,21 @@ SLIPS: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
 
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
-def test_a_body_that_conflicts_with_itself_runs_only_twice(d, face):
-    """The first run gives a warning that names the slip. After the second, the error says what was written."""
+def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face):
+    """The warning names the slip. Programs provoke conflicts in this way to test their retries."""
     for read, slip in SLIPS.values():
         d["a"] = 0
+        runs = []
 
-        def body(t, read=read, slip=slip):
-            read(t)
-            slip(d)
-            t["b"] = 0
+        def body(t, read=read, slip=slip, runs=runs):
+            runs.append(read(t))
+            if len(runs) <= LOSSES + 1:
+                slip(d)
+            t["b"] = "committed"
 
-        with (
-            pytest.warns(UserWarning, match="conflicts with itself, because its body read 'a'") as warned,
-            pytest.raises(TransactionConflict, match="Those writes were made twice"),
-        ):
+        with pytest.warns(UserWarning, match="conflicts with itself, because its body read 'a'") as warned:
             transact(face, d, body, 60)
-        assert d == {"a": 2, "b": 2} and len(warned) == 1
+        assert d == {"a": LOSSES + 1, "b": "committed"} and len(warned) == 1
 
 
 def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
@@ -689,6 +688,9 @@ def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
     d["p/a"] = 0
     with pytest.raises(TransactionConflict, match="Those writes were made once"):
         d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=1)
+    with pytest.warns(UserWarning, match="with itself"), pytest.raises(TransactionConflict, match="were made 3 times"):
+        d.transact(lambda t: d.set("p/a", t["p/a"] + 1), attempts=3)
+    assert d["p/a"] == 4
     with pytest.raises(TransactionConflict, match=r"read 'p/\*' .* were made once"), d.transaction() as t:
         t["b"] = t["p/a"]
         d.sub("p/").clear()
