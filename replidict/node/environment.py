@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 
 from replidict.fsm.values.codec import Codec
@@ -48,6 +49,8 @@ class MemberSettings:
 
     options: Options
     codec: Codec
+    timeout: float = inf
+    """The dict's timeout, in seconds. It limits how long a founder waits for a missing peer."""
     serves_programs: bool = False
     """Whether other processes can attach or connect."""
     given_peers: Sequence[str] = ()

@@ -7,8 +7,9 @@ Rules:
 1. A founder with term 0 and an empty log asks all its peers, in parallel. It asks as a client, because a node of
    another cluster refuses the handshake of a member, and anybody can forge that refusal.
 2. It neither votes nor stands until each peer is connected or has answered that it has no entries, but it waits for at
-   most `FIRST_WAIT` seconds. A refused connection is no answer, because that node may be restarting. The founder goes
-   on asking afterwards. It needn't wait if a connected member has entries, because its cluster exists already.
+   most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A refused
+   connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It needn't wait
+   if a connected member has entries, because its cluster exists already.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
 4. While an address is taken, the founder neither votes nor stands. Only another answer from that address frees it, and
@@ -46,13 +47,14 @@ def has_entries(status: Status) -> bool:
 class FounderCheck:
     """The check of one node. It does nothing unless that is a new founder. Only the node's thread may call `step`."""
 
-    def __init__(self, engine: Engine, status_at: StatusAt) -> None:
-        """Raises `StorageError` if the file `taken` can't be read."""
+    def __init__(self, engine: Engine, status_at: StatusAt, timeout: float) -> None:
+        """`timeout` is the dict's. Raises `StorageError` if the file `taken` can't be read."""
         self._engine = engine
         self._status_at = status_at
         self._path = engine.state.directory / TAKEN
         self._calls: dict[str, Call[Status]] = {}
         self._asked_at: dict[str, float] = {}
+        self._first_wait = min(FIRST_WAIT, timeout / 3)
         self._wait_until: float | None = None
         self._with_entries: set[str] = set()  # the members of this cluster that have answered that they have entries
         # Other threads read these, so they are replaced, never changed.
@@ -91,7 +93,7 @@ class FounderCheck:
         engine = self._engine
         now = engine.clock()
         if self._wait_until is None:
-            self._wait_until = now + FIRST_WAIT
+            self._wait_until = now + self._first_wait
         pause = FIRST_PAUSE if now < self._wait_until else LATER_PAUSE
         for address, peer in engine.peers.items():
             if address in self._calls and self._calls[address].done():

@@ -150,7 +150,8 @@ class RaftNode(DictCopy, EngineListener):
             self.engine, environment.node_id_at, lambda: self.origin, self.feature_level.too_old
         )
         self._member_file = None if environment.node_id_at is None else MemberFile(self.engine)
-        self.founder_check = None if environment.status_at is None else FounderCheck(self.engine, environment.status_at)
+        status_at = environment.status_at
+        self.founder_check = None if status_at is None else FounderCheck(self.engine, status_at, settings.timeout)
         self.newcomer = self._new_newcomer()
         """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
 

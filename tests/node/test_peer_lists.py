@@ -147,6 +147,15 @@ def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: b
         ReplicatedDict(tmp_path, address=own, peers=addresses)
 
 
+def test_the_wait_for_a_missing_founder_leaves_time_for_the_first_write(start: Start, monkeypatch) -> None:
+    """Two of three founders write within their timeout, even if that is shorter than the usual wait."""
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
+    addresses = free_addresses(3)
+    _, d = (start(address, peers=addresses, timeout=1.5) for address in addresses[:2])
+    d.set("key", "value", timeout=60)
+    assert d["key"] == "value"
+
+
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """Closing ends the question that is under way."""
     monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)

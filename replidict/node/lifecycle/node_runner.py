@@ -496,6 +496,7 @@ def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool
     return MemberSettings(
         options=settings.options,
         codec=codec,
+        timeout=settings.timeout,
         serves_programs=serves_programs,
         given_peers=settings.founders,
         leader_priority=settings.leader_priority,
