@@ -84,7 +84,7 @@ MAY_IMPORT = {
     "fsm": set(),
 }  # fmt: skip
 """Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
-the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
+the code that runs in a program without a node knows nothing of `node` or `raft`."""
 
 PURE = {"errors", "runtime.crc", "runtime.gil", "runtime.long_work", "version"}
 """What the state machine may import from `BASE`..."""
@@ -237,6 +237,12 @@ def test_the_api_asks_the_copy():
     forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination", "local_copy.key_ranges"}
     wrong += [f"{each} imports {other}" for each in ours for other in inner_imports(each) & forbidden]
     assert not wrong
+
+
+def test_raft_knows_only_the_interface_of_the_state_machine():
+    """Without the implementation's class, mypy refuses any attribute that `FSM` doesn't declare."""
+    forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination"}
+    assert not [module for module in modules() if folder_of(module) == "raft" and inner_imports(module) & forbidden]
 
 
 def test_no_folder_is_crowded():

@@ -25,9 +25,10 @@ from typing_extensions import override
 
 from replidict.client.link import NodeLink, ReportedCluster
 from replidict.errors import ReadTimeout, ReplidictError
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Session
 from replidict.fsm.size.total import size_of
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import Codec
 from replidict.local_copy.dict_copy import OF_PARENT, DictCopy, blame_link_to_leader
 from replidict.local_copy.locks import holder_at

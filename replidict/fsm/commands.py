@@ -1315,6 +1315,10 @@ def decode_at(index: int, data: bytes) -> Command:
 
 NO_OP = encode(NoOp())
 
+FINAL_ORIGIN_LEVEL = 6
+"""From this feature level on, a cluster's origin never changes. Below it, a new leader of release 0.5.0 or 0.6.0
+replaces the origin if it raises the level before it has applied its predecessor's entry."""
+
 BEGIN_TERM_LEVEL = 5
 """The feature level that `BeginTerm` needs."""
 

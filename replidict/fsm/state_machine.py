@@ -14,10 +14,10 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -28,23 +28,20 @@ from replidict.fsm.access import guard
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.fsm.access.work import BATCH_WORK, work_of
 from replidict.fsm.clock import LATEST
-from replidict.fsm.coordination import PIECE, CoordinationState, SystemRows
-from replidict.fsm.digest import NoDigest, StateDigest
-from replidict.fsm.key_map import Hiding, KeyMap, MakeItem, items_of
-from replidict.fsm.leases import LoadedDeadlines
+from replidict.fsm.coordination import PIECE, SystemRows
+from replidict.fsm.key_map import Hiding, KeyMap
+from replidict.fsm.loaded_state import LoadedState, level_in
 from replidict.fsm.locks import OtherKind
 from replidict.fsm.outcomes import (
     MAX_CLEAR_EVENTS,
     BatchApplied,
     Changes,
-    Item,
     KeyChange,
     Outcome,
     Refusal,
     Session,
     SessionOpened,
     answer_without_applying,
-    in_columns,
 )
 from replidict.fsm.queues import OtherEntries
 from replidict.fsm.size.eviction import Evictor, OverQuota
@@ -61,59 +58,9 @@ from replidict.runtime.long_work import keep_alive, paced
 from replidict.version import LEVEL
 
 _LEVEL_BYTES = msgspec.msgpack.encode
-_LEVEL = msgspec.msgpack.Decoder(int)
 
 SETTINGS = ("level", term_ids.ROW, "fully_labelled", LIMIT_ROW)
 """The system rows that even a copy without any keys needs."""
-
-
-class ReplacedState(Protocol):
-    """The parts of a running state machine whose memory a `LoadedState` can share."""
-
-    items: dict[Hashable, Item]
-    coordination: CoordinationState
-
-
-class LoadedState:
-    """The state of a snapshot or a node's file, ready for `StateMachine.restore`. Building it is the slow part of
-    loading, and any thread can do that."""
-
-    def __init__(
-        self,
-        rows: Iterable[tuple[int, bytes, bytes, int]],
-        sessions: Iterable[tuple[int, Session]],
-        *,
-        index: int,
-        revision: int,
-        next_position: int,
-        system_rows: Iterable[tuple[str, bytes]] = (),
-        make_item: MakeItem = Item,
-        replaces: ReplacedState | None = None,
-        has_digest: bool = True,
-    ) -> None:
-        """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
-        rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded.
-
-        What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
-        Without `has_digest`, nothing is hashed, and the digest of this state and of all later ones is empty.
-        """
-        self.index = index
-        self.revision = revision
-        self.next_position = next_position
-        self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
-        self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
-        self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
-        deadlines = LoadedDeadlines()
-        self.deadlines = deadlines
-        known = replaces.coordination.leases.expiring if replaces else {}
-        self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
-        self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
-        self.level = _level_in(self.other_rows)
-        self.item_bytes = weights_at(self.level).weigh(self.items.values())
-
-    def digest(self) -> bytes:
-        """Return the digest of the state."""
-        return self.hashes.with_counters(self.revision, self.next_position)
 
 
 class StateMachine(KeyMap):
@@ -176,7 +123,7 @@ class StateMachine(KeyMap):
 
     def use_settings(self, rows: Mapping[str, bytes]) -> None:
         """Take over the `SETTINGS` among these system rows."""
-        self.level = _level_in(rows)
+        self.level = level_in(rows)
         self.weights = weights_at(self.level)
         self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
         self._fully_labelled = "fully_labelled" in rows
@@ -245,6 +192,48 @@ class StateMachine(KeyMap):
 
     def _digest_at(self, index: int) -> bytes:
         return self.digest() if index == self.applied_index else b""
+
+    @property
+    def origin(self) -> bytes:
+        """The part of the cluster's identity that `restore` and `recover` keep, or empty until a leader has set it."""
+        return self.system_rows.encoded.get("identity", b"")
+
+    def divergence_from(self, snapshot: LoadedState) -> str | None:
+        """Return why the leader's snapshot can't be a later state of this machine, or None if it can. That can't be
+        told if the snapshot is more than `term_ids.KEPT` terms ahead."""
+        if self._is_of_another_cluster(snapshot):
+            return "the leader's snapshot is from a cluster that was founded anew at the same addresses"
+        index = self.applied_index
+        if index == 0:
+            return None
+        # Two logs have the same entry at an index only if the same term, with the same id, wrote it.
+        their_id = term_ids.TermIds(snapshot.other_rows.get(term_ids.ROW)).at(index)
+        if their_id is not None and their_id != self.term_ids.at(index):
+            return f"the leader's snapshot lacks entry {index} of the log, which is committed here"
+        return None
+
+    def _is_of_another_cluster(self, snapshot: LoadedState) -> bool:
+        """Whether the origins show that. Term ids can't, because a cluster's first term has none."""
+        if self.revision == 0:
+            return False  # this node has nothing to lose
+        if not self.origin or self.origin == snapshot.other_rows.get("identity"):
+            return False
+        may_have_replaced_origin = self.level < cmd.FINAL_ORIGIN_LEVEL and self.level < snapshot.level
+        if not may_have_replaced_origin:
+            return True
+        return self._contradicts_data(snapshot)
+
+    def _contradicts_data(self, snapshot: LoadedState) -> bool:
+        """Whether the snapshot has a lower revision, or differs in an item that has not been written since this
+        machine's revision."""
+        if snapshot.revision < self.revision:
+            return True
+        for key, item in snapshot.items.items():
+            if item.revision <= self.revision:
+                own = self.items.get(key)
+                if own is None or own.revision != item.revision or own.value != item.value:
+                    return True
+        return False
 
     def apply(self, index: int, command: bytes) -> Outcome:
         """Apply the entry at `index`, which must be `applied_index + 1`.
@@ -728,10 +717,6 @@ class StateMachine(KeyMap):
             self.coordination.leases.expire(item, key, op.ttl_ms, wall_ms)
         self._retimed.append(key)
         return True
-
-
-def _level_in(rows: Mapping[str, bytes]) -> int:
-    return _LEVEL.decode(rows["level"]) if "level" in rows else 1
 
 
 def _kept_by(session: Session) -> int:

@@ -448,7 +448,7 @@ class DictCopy(ABC):
     @property
     def origin(self) -> str:
         """The part of the cluster's identity that `restore` and `recover` keep. Empty if this copy doesn't have it."""
-        return self.machine.system_rows.encoded.get("identity", b"").decode()
+        return self.machine.origin.decode()
 
     @property
     def known_series(self) -> Collection[str]:

@@ -147,7 +147,7 @@ class RaftNode(DictCopy, EngineListener):
         self.deadline_history = DeadlineHistory(machine.applied_index)
         self.last_repair = LastRepair(self.engine)
         self.repair_coordinator = RepairCoordinator(
-            self.engine, environment.node_id_at, lambda: self.origin, self.feature_level.too_old
+            self.engine, machine, environment.node_id_at, self.feature_level.too_old
         )
         self._member_file = None if environment.node_id_at is None else MemberFile(self.engine)
         status_at = environment.status_at

@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from replidict.errors import StorageError, removed
-from replidict.fsm.state_machine import LoadedState
+from replidict.fsm.commands import FINAL_ORIGIN_LEVEL
+from replidict.fsm.loaded_state import LoadedState
 from replidict.messages import peer_messages as msg
 from replidict.messages.transport import Node
 from replidict.options import Options
@@ -32,7 +33,6 @@ from replidict.raft.addresses import Addresses
 from replidict.raft.configurations import Configurations, MemberSet
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.discovery.autopilot import Autopilot, NodeIdAt
-from replidict.raft.divergence import FINAL_ORIGIN_LEVEL
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, KeepAlive, LeaderDeath, Superseded
 from replidict.raft.failure_tolerance import FailureTolerance
@@ -395,7 +395,7 @@ class Engine:
 
     def lineage(self) -> msg.Lineage:
         """Return which cluster's data this node has, and how recent its list of members is."""
-        origin = self.machine.system_rows.encoded.get("identity", b"")
+        origin = self.machine.origin
         if origin:  # a `Hello` is not encrypted, and the origin is a key (see `proofs.token_refusal_mac`)
             origin = hashlib.sha256(origin).digest()
         return msg.Lineage(origin, self.state.committed_members.index)

@@ -14,10 +14,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from replidict.fsm.coordination import SystemRows
+from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Changes, Outcome
-from replidict.fsm.state_machine import LoadedState, ReplacedState
-from replidict.fsm.term_ids import TermIds
 
 
 class FSM(ReplacedState, Protocol):
@@ -53,7 +51,9 @@ class FSM(ReplacedState, Protocol):
     def digest_is_slow(self) -> bool:
         """Whether `digest` would take a long time now."""
 
-    # `raft.divergence` reads these to check that a snapshot continues this machine's history.
-    revision: int
-    term_ids: TermIds
-    system_rows: SystemRows
+    @property
+    def origin(self) -> bytes:
+        """The random id of the cluster whose history this is, or empty until a leader has set it."""
+
+    def divergence_from(self, snapshot: LoadedState) -> str | None:
+        """Return why the leader's snapshot can't be a later state of this machine, or None if it can."""

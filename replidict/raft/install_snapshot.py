@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from replidict.errors import StorageError
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item
-from replidict.fsm.state_machine import LoadedState
 from replidict.messages.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.divergence import check_snapshot
 from replidict.raft.elections import Elections

@@ -19,10 +19,10 @@ import msgspec
 from replidict.errors import ReplidictError, StorageError, brief
 from replidict.fsm import digest
 from replidict.fsm.key_map import MakeItem
+from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import Series
 from replidict.fsm.size.quotas import QUOTA_ROW, accounts_in
-from replidict.fsm.state_machine import LoadedState, ReplacedState
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import atomic_files, disk_space, schema

@@ -24,7 +24,8 @@ from msgspec.structs import replace
 
 from replidict.errors import StorageError
 from replidict.fsm.commands import raises_level
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.loaded_state import LoadedState
+from replidict.fsm.state_machine import StateMachine
 from replidict.messages.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import keep_alive

@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 
 from replidict.fsm import digest
 from replidict.fsm.digest import StateDigest, digest_of
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item, Session, in_columns
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
 from tests.support.state_machine import do, histories, opened, reloaded, replay
 from tests.support.storage import put

@@ -18,9 +18,10 @@ from replidict.fsm import commands as cmd
 from replidict.fsm import key_index, key_map, key_runs
 from replidict.fsm.key_map import KeyIndex, KeyMap
 from replidict.fsm.key_range import KeyRange
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import key_of, number_in
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy import key_ranges
 from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step

@@ -20,8 +20,9 @@ from hypothesis import strategies as st
 from replidict.errors import EncodingError, StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm import outcomes, term_ids
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
-from replidict.fsm.state_machine import _PERFORM, LoadedState, StateMachine
+from replidict.fsm.state_machine import _PERFORM, StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.messages.peer_messages import Entry
 from replidict.storage import log

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from replidict.errors import HistoryLost
 from replidict.fsm import commands as cmd
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import KeyChange
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
 from replidict.fsm.values.equality import canonical_key_of
 from replidict.local_copy import watch_history

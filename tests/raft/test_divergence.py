@@ -20,9 +20,7 @@ def found(node, level, origin, keys):
 
 def send_snapshot(leader, member):
     _, loaded = snapshot.load(leader.snapshot(leader.file.with_name("snapshot")).path)
-    state = SimpleNamespace(
-        own_address="a", directory=member.file.parent, store=member.store, last_applied=member.machine.applied_index
-    )
+    state = SimpleNamespace(own_address="a", directory=member.file.parent, store=member.store)
     check_snapshot(state, member.machine, loaded)
 
 

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.key_range import KeyRange
+from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import BatchApplied, Changes, Outcome, Refusal
-from replidict.fsm.state_machine import LoadedState, StateMachine
+from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, decode, encode, encode_key
 
 NONCE = b"n" * 16

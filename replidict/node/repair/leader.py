@@ -21,6 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from replidict.errors import ReplidictError
+from replidict.fsm.state_machine import StateMachine
 from replidict.messages.client_messages import RepairQuestion, RepairVerdict
 from replidict.messages.peer_messages import AddMember, RemoveMember
 from replidict.raft.discovery.autopilot import CALL_VALID, NodeIdAt
@@ -50,15 +51,15 @@ class RepairCoordinator:
     def __init__(
         self,
         engine: Engine,
+        machine: StateMachine,
         node_id_at: NodeIdAt | None,
-        origin: Callable[[], str],
         too_old: Callable[[str, Release], str | None],
     ) -> None:
-        """`origin` returns `DictCopy.origin`. `too_old` returns why a node of some release can't be a member."""
+        """`too_old` returns why a node of some release can't be a member."""
         self._engine = engine
         self._state = engine.state
         self._node_id_at = node_id_at
-        self._origin = origin
+        self._machine = machine
         self._too_old = too_old
         self._inquiries: dict[tuple[str, str], _Inquiry] = {}  # by the successor's id and address
 
@@ -96,7 +97,7 @@ class RepairCoordinator:
 
     def _lacks_data(self, question: RepairQuestion, name: str | None) -> str | None:
         """Return why this leader's data can't replace that of the damaged node, or None (rule 1)."""
-        if question.origin != self._origin():
+        if question.origin != self._machine.origin.decode():
             return "it leads a cluster that was founded anew, so this directory may have the only copy of the data"
         if not self._has_committed(question.applied, question.applied_term):
             return "it lacks writes that this node had, so this directory may have the only copy of them"
@@ -106,7 +107,7 @@ class RepairCoordinator:
 
     def _has_committed(self, index: int, term: int) -> bool:
         """Whether this entry is committed here. If either side doesn't know its term id, only the index counts."""
-        own_term = fingerprint(self._engine.machine.term_ids.at(index))
+        own_term = fingerprint(self._machine.term_ids.at(index))
         return index <= self._state.commit_index and (term == own_term or 0 in (term, own_term))
 
     def _admit(self, question: RepairQuestion) -> RepairVerdict:

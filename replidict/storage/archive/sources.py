@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from replidict.errors import DamagedStorageError, StorageError
 from replidict.fsm import commands as cmd
-from replidict.fsm.state_machine import LoadedState
+from replidict.fsm.loaded_state import LoadedState
 from replidict.messages.peer_messages import Entry
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import FILE_NAME

@@ -15,8 +15,8 @@ import msgspec
 
 from replidict.errors import EncodingError, counted
 from replidict.fsm.key_map import MakeItem
+from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Changes, Item, KeyChange, Session
-from replidict.fsm.state_machine import LoadedState, ReplacedState
 from replidict.fsm.values.codec import encode_large
 from replidict.runtime.long_work import free, keep_alive, paced
 from replidict.runtime.progress import Progress, no_progress, reported

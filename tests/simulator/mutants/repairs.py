@@ -28,7 +28,7 @@ def _as_if(fields):
 @mutant("repair leader 1", scenario=scenarios.a_cluster_that_was_founded_anew_repairs_nobody)
 def repair_only_within_the_origin() -> Replacements:
     """The last copy of the data gives way to the empty cluster of two wiped founders."""
-    yield _as_if(lambda leader: {"origin": leader._origin()})
+    yield _as_if(lambda leader: {"origin": leader._machine.origin.decode()})
 
 
 @mutant("repair leader 1", scenario=scenarios.a_cluster_that_is_behind_repairs_nobody)
