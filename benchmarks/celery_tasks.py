@@ -31,10 +31,10 @@ from typing import Any
 from celery import Celery, chord
 
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.processes import ROOT, Failed, Program, cpu_seconds, exit_on_signals, wait_until
 from benchmarks.harness.settings import check_directory
 from benchmarks.reports.page import PAGE
 from benchmarks.reports.progress import Progress
+from benchmarks.support.processes import ROOT, Failed, Program, cpu_seconds, exit_on_signals, wait_until
 from replidict import ReplicatedDict, __version__
 from replidict.contrib.opened import close_all
 from replidict.testing.cluster import free_addresses

@@ -18,8 +18,8 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.reports.progress import Progress
+from benchmarks.support.processes import ROOT, exit_on_signals
 from replidict import ReplicatedDict
 from replidict.api.internals import core_of
 from replidict.node.backups import EVERY

@@ -28,9 +28,9 @@ from time import monotonic, sleep
 from typing import Any
 
 from benchmarks.harness.clusters import Cluster, EtcdMember, Member, address_of, cluster
-from benchmarks.harness.processes import ROOT, exit_on_signals
 from benchmarks.harness.settings import check_directory
 from benchmarks.reports.progress import Progress
+from benchmarks.support.processes import ROOT, exit_on_signals
 from benchmarks.systems import etcd
 from replidict import LockLost, NotCommitted, ReplicatedDict
 

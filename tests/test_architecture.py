@@ -307,6 +307,23 @@ def test_no_import_is_circular() -> None:
     TopologicalSorter(known).prepare()  # raises `CycleError`, which names the modules
 
 
+def test_no_import_of_the_benchmarks_is_circular() -> None:
+    """Neither between their modules nor between their folders, and not within functions either."""
+    by_module: dict[str, set[str]] = {}
+    by_folder: dict[str, set[str]] = {}
+    for path in (TESTS.parent / "benchmarks").rglob("*.py"):
+        module = ".".join(path.relative_to(TESTS.parent).with_suffix("").parts).removesuffix(".__init__")
+        statements = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ImportFrom)]
+        names = {f"{node.module}.{alias.name}" for node in statements for alias in node.names}
+        by_module[module] = (names | {node.module for node in statements}) - {module}
+        folder = path.relative_to(TESTS.parent).parts[1]
+        folders = {name.split(".")[1] for name in names if name.startswith("benchmarks.")}
+        by_folder.setdefault(folder, set()).update(folders - {folder})
+    assert "systems" in by_folder["harness"]
+    TopologicalSorter(by_module).prepare()
+    TopologicalSorter(by_folder).prepare()
+
+
 @pytest.mark.parametrize("module", ["replidict", "replidict.cli.main"])
 def test_the_extra_is_extra(module: str) -> None:
     """The package and the command start without HTTP, the packages of `replidict[serve]`, and the adapters."""

@@ -1,1 +1,1 @@
-"""What runs the benchmarks: the clusters, their processes and jobs, and the loops that time them."""
+"""What runs the benchmarks: the clusters, and the jobs of their processes."""

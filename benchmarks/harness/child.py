@@ -1,7 +1,7 @@
 """A process under test, which has a client and does jobs: `python -m benchmarks.harness.child KIND CONFIG`.
 
-It reads requests from stdin and writes answers to stdout, as lines of JSON; `processes.py` is the other end. It exits
-as soon as its input is closed, so it can't outlive its parent.
+It reads requests from stdin and writes answers to stdout, as lines of JSON; `support/processes.py` is the other end.
+It exits as soon as its input is closed, so it can't outlive its parent.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from time import perf_counter, sleep
 from typing import Any
 
 from benchmarks.harness.jobs import Jobs
-from benchmarks.systems.store import Store, open_store
+from benchmarks.systems.clients import open_store
+from benchmarks.systems.store import Store
 
 
 def first_read(store: Store, key: str) -> object:

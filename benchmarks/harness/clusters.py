@@ -13,7 +13,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from benchmarks.harness.processes import Child, Program, cpu_seconds, kill_process, wait_until
+from benchmarks.support.processes import Child, Program, cpu_seconds, kill_process, wait_until
 from benchmarks.systems import etcd, hashicorp
 from replidict.testing.cluster import free_addresses
 from replidict.transport import unix

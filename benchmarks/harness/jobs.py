@@ -15,8 +15,9 @@ from itertools import pairwise
 from time import perf_counter, process_time, sleep
 from typing import Any
 
-from benchmarks.harness.measure import mean_microseconds, run_paced, run_threads, summary
-from benchmarks.systems.store import Store, Value, open_store
+from benchmarks.support.measure import mean_microseconds, run_paced, run_threads, summary
+from benchmarks.systems.clients import open_store
+from benchmarks.systems.store import Store, Value
 
 SAMPLE = 4096
 """How many keys each thread cycles through."""

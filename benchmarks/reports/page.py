@@ -12,8 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.harness.processes import ROOT
 from benchmarks.reports.results import Saved
+from benchmarks.support.processes import ROOT
 
 PAGE = ROOT / "docs/reference/benchmarks.md"
 PICTURE = ROOT / "docs/reference/benchmarks.svg"

@@ -18,9 +18,9 @@ from contextlib import contextmanager
 from itertools import product
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import Child
 from benchmarks.harness.settings import Measured, Settings, latency
 from benchmarks.reports.results import Caveat, Row
+from benchmarks.support.processes import Child
 
 WARM_UP = 0.5
 """How long threads compute before calls are timed, in seconds."""

@@ -12,9 +12,9 @@ from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster, Member, address_of, connected
-from benchmarks.harness.processes import Child, cpu_seconds
 from benchmarks.harness.settings import Measured, Settings, complaints, in_microseconds, latency
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.processes import Child, cpu_seconds
 
 FULL = "replidict, full copy"
 PART = "replidict, one prefix"

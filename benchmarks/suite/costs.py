@@ -8,9 +8,9 @@ import sys
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import ROOT
 from benchmarks.harness.settings import Measured, Settings
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.processes import ROOT
 
 
 def measure(settings: Settings) -> Measured:

@@ -12,9 +12,9 @@ from time import perf_counter
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster, Member
-from benchmarks.harness.processes import Failed, wait_until
 from benchmarks.harness.settings import Measured, Settings
 from benchmarks.reports.results import Caveat, Note, Row
+from benchmarks.support.processes import Failed, wait_until
 from replidict import Options
 
 TIMEOUT = 30.0

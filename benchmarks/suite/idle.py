@@ -8,9 +8,9 @@ import time
 from contextlib import ExitStack
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import cpu_seconds
 from benchmarks.harness.settings import Measured, Settings
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.processes import cpu_seconds
 
 
 def measure(settings: Settings) -> Measured:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import Child
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.processes import Child
 
 FEW = 1_000
 

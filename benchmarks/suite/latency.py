@@ -9,10 +9,10 @@ from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.clusters import Cluster, address_of, connected
-from benchmarks.harness.processes import Child, Failed
 from benchmarks.harness.settings import Measured, Settings, latency
 from benchmarks.reports.latency import latency_table
 from benchmarks.reports.results import Row, Step
+from benchmarks.support.processes import Child, Failed
 from benchmarks.systems import disk
 
 WRITE = "Write of 100 bytes, synced to disk"

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.measure import summary
 from benchmarks.harness.settings import Measured, Settings, latency
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.measure import summary
 
 HAND_OVER = "handover to another node"
 

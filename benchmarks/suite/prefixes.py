@@ -8,9 +8,9 @@ from __future__ import annotations
 import time
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.processes import Child
 from benchmarks.harness.settings import Measured, Settings, complaints, latency
 from benchmarks.reports.results import Note, Row
+from benchmarks.support.processes import Child
 
 
 def beside_set(settings: Settings, leader: Child, what: str, job: str, threads: int, **arguments: int) -> Measured:

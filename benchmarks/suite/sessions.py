@@ -24,10 +24,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
-from benchmarks.harness.measure import run_threads
-from benchmarks.harness.processes import ROOT, Program, wait_until
 from benchmarks.harness.settings import Measured, Settings, complaints
 from benchmarks.reports.results import Caveat, Note, Row
+from benchmarks.support.measure import run_threads
+from benchmarks.support.processes import ROOT, Program, wait_until
 from replidict.testing.cluster import free_addresses
 
 WORKERS = 8

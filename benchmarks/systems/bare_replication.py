@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.harness.measure import run_threads
-from benchmarks.harness.processes import ROOT, Program, cpu_seconds
+from benchmarks.support.measure import run_threads
+from benchmarks.support.processes import ROOT, Program, cpu_seconds
 
 NUMBER_BYTES = 16
 MESSAGE_BYTES = 180

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
 
-from benchmarks.harness.measure import run_paced
+from benchmarks.support.measure import run_paced
 from replidict.runtime.operating_system import sync_descriptor, write_at
 
 

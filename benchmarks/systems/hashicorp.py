@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from benchmarks.harness.processes import ROOT, Failed
+from benchmarks.support.processes import ROOT, Failed
 
 GOPATH = Path("/usr/share/gocode")
 PACKAGES = [GOPATH / "src/github.com/hashicorp" / name for name in ("raft", "raft-boltdb")]

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from benchmarks.harness.measure import percentile
+from benchmarks.support.measure import percentile
 from tests.support.processes import Died, Refused
 
 

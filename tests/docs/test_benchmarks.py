@@ -21,8 +21,6 @@ import pytest
 from benchmarks import overload
 from benchmarks.__main__ import arguments, chosen_by, default_directory, main
 from benchmarks.harness.clusters import cluster
-from benchmarks.harness.measure import percentile, run_threads
-from benchmarks.harness.processes import Child, Failed
 from benchmarks.harness.settings import complaints
 from benchmarks.reports import page
 from benchmarks.reports.results import ANY, Caveat, Note, Result, Row, load, medians
@@ -30,6 +28,8 @@ from benchmarks.reports.terminal import plain
 from benchmarks.suite import BENCHMARKS
 from benchmarks.suite.latency import timed
 from benchmarks.suite.locks import between
+from benchmarks.support.measure import percentile, run_threads
+from benchmarks.support.processes import Child, Failed
 from benchmarks.systems import etcd, etcd_wire, hashicorp
 from tests.support.clusters import wait_until
 from tests.support.platforms import needs_linux
@@ -165,6 +165,12 @@ def test_the_long_suite_runs_only_when_asked() -> None:
     assert names() == names("latency") == ["latency"]
     assert names("--all") == names("--publish") == [each.name for each in BENCHMARKS if each.published]
     assert names("transactions") == names("--publish", "transactions") == ["transactions"]
+
+
+def test_the_names_of_earlier_releases_still_work() -> None:
+    """Scripts that were written for them have these."""
+    found = arguments(["hog", "--without", "raft", "--without", "stock", "--without", "etcd"])
+    assert (found.names, found.without) == (["busy"], ["hashicorp/raft", "PySyncObj", "etcd"])
 
 
 @pytest.mark.parametrize("name", ["celery_tasks", "disk_wear", "overload"])

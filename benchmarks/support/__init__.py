@@ -1,0 +1,1 @@
+"""What all other folders use: child processes, and loops that time calls."""
