@@ -5,7 +5,7 @@
 
 import typing as _typing
 
-from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
+from replidict.api import pickles as _pickles
 from replidict.api.archive import Archive, Past, Version
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
@@ -110,6 +110,8 @@ __all__ = [
     "Worker",
     "__version__",
 ]
+
+_pickles.claim_public_classes(__name__)
 
 if _typing.TYPE_CHECKING:
     from replidict import aio as aio

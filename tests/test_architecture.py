@@ -448,8 +448,9 @@ def test_all_is_complete() -> None:
 
 
 def test_init_only_names() -> None:
-    """The modules that export the public names contain only a docstring, imports and `__all__`."""
-    *package, export_of_aio = ast.parse(inspect.getsource(replidict)).body
+    """The modules that export the public names define nothing themselves."""
+    *package, claim, export_of_aio = ast.parse(inspect.getsource(replidict)).body
+    assert ast.unparse(claim) == "_pickles.claim_public_classes(__name__)"
     assert "from replidict import aio as aio" in ast.unparse(export_of_aio)
     for docstring, *rest in (package, parse("aio").body):
         assert isinstance(docstring, ast.Expr)

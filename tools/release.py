@@ -23,6 +23,7 @@ from email.parser import BytesParser
 from pathlib import Path
 
 from tests.support.serving import ROOT, environment
+from tests.support.wheel import files_from_outside
 from tools.container_context import in_context
 
 BIN = Path(sys.executable).parent
@@ -82,10 +83,11 @@ def run(*command: str | Path) -> None:
         raise SystemExit(f"{' '.join(map(str, command))} failed with {done.returncode}")
 
 
-def sources() -> dict[str, bytes]:
-    command = ["git", "ls-files", "-z", "replidict", "_replidict_*.py"]
+def sources() -> dict[str, Path]:
+    """Return the files that belong into the wheel, by their paths there."""
+    command = ["git", "ls-files", "-z", "replidict"]
     listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    return {name: (ROOT / name).read_bytes() for name in listed.stdout.split("\0") if name}
+    return {name: ROOT / name for name in listed.stdout.split("\0") if name} | files_from_outside()
 
 
 def check_wheel(wheel: Path) -> None:
@@ -93,7 +95,7 @@ def check_wheel(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         held = {name: archive.read(name) for name in archive.namelist()}
     package = {name: data for name, data in held.items() if not name.split("/")[0].endswith(".dist-info")}
-    expected = sources()
+    expected = {name: path.read_bytes() for name, path in sources().items()}
     assert package.keys() == expected.keys(), sorted(package.keys() ^ expected.keys())
     assert package == expected, [name for name in package if package[name] != expected[name]]
     assert "replidict/py.typed" in package
@@ -126,7 +128,8 @@ def check_sdist(sdist: Path) -> None:
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
     known = set(listed.stdout.split("\0")) - {""}
     assert held - known == {"PKG-INFO"}, sorted(held - known)
-    wanted = {"README.md", "LICENSE", "CHANGELOG.md", "SECURITY.md", "pyproject.toml", "mkdocs.yml", *sources()}
+    wanted = {"README.md", "LICENSE", "CHANGELOG.md", "SECURITY.md", "pyproject.toml", "mkdocs.yml"}
+    wanted |= {path.relative_to(ROOT).as_posix() for path in sources().values()}
     assert wanted <= held, sorted(wanted - held)
 
 

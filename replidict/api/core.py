@@ -239,7 +239,7 @@ class HasCore(Protocol[V]):
 def warn_of_attribute(d: object, name: str) -> None:
     """Warn a program that assigns to an attribute of a dict, but means an argument of the constructor."""
     # A subclass may use these names for its own attributes.
-    if name in ("codec", "options", "timeout") and type(d).__module__.startswith("replidict."):
+    if name in ("codec", "options", "timeout") and type(d).__module__.partition(".")[0] == "replidict":
         text = f"{name}= is an argument of ReplicatedDict: an attribute with this name changes nothing"
         warnings.warn(text, UserWarning, stacklevel=3)
 

@@ -7,9 +7,10 @@ with that release's own code. Never edit them.
 from __future__ import annotations
 
 import pickle
-import pickletools
+import subprocess
 import sys
 import typing
+from dataclasses import is_dataclass
 from functools import lru_cache
 from pathlib import Path
 
@@ -19,7 +20,7 @@ import pytest
 import replidict
 from replidict.cli.main import main
 from replidict.version import EARLIER_LEVELS
-from tests.compat.old_release import COMMITS
+from tests.compat import old_release
 from tests.compat.released_names import listed
 
 DATA = Path(__file__).parent / "data"
@@ -121,7 +122,7 @@ def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_every_release_is_recorded() -> None:
     """So none is left out of these tests by accident."""
-    assert RELEASES == sorted(EARLIER_LEVELS) == sorted(COMMITS)
+    assert RELEASES == sorted(EARLIER_LEVELS) == sorted(old_release.COMMITS)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -149,13 +150,39 @@ def test_a_changed_argument_is_noticed() -> None:
         assert refused(before, now) != []
 
 
-@pytest.mark.parametrize(
-    "name", ["Backup", "Change", "Entry", "Event", "LockInfo", "Member", "Options", "Status", "TLS", "Versioned"]
-)
-def test_a_pickle_names_the_package(name):
+def test_a_pickle_names_no_internal_module():
     """A new pickle does not depend on the module that defines its class. The annotations can still be resolved."""
-    kind = getattr(replidict, name)
-    assert next(argument for _, argument, _ in pickletools.genops(pickle.dumps(kind, 0))) == f"replidict {name}"
-    assert typing.get_type_hints(kind)
-    if kind is not replidict.TLS:  # pydantic has no schema for the type of `names`
+    classes = [each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)]
+    for kind in classes:
+        module = "replidict.errors" if issubclass(kind, Exception) else "replidict"
+        assert pickle.dumps(kind, 0).startswith(f"c{module}\n{kind.__name__}\n".encode())
+        assert typing.get_type_hints(kind).keys() >= kind.__annotations__.keys()
+    records = [kind for kind in classes if is_dataclass(kind) or issubclass(kind, tuple)]
+    assert len(records) > 15
+    for kind in set(records) - {replidict.TLS}:  # pydantic has no schema for the type of `TLS.names`
         assert pydantic.TypeAdapter(kind).json_schema()
+
+
+DUMP = """
+import pickle, sys, replidict
+classes = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
+pickle.dump({name: pickle.dumps(kind) for name, kind in classes.items()}, sys.stdout.buffer)
+"""
+
+LOAD = """
+import pickle, sys
+pickled = pickle.load(sys.stdin.buffer)
+pickle.loads(pickled[sys.argv[1]])  # this imports the package
+import replidict
+assert [name for name, each in pickled.items() if pickle.loads(each) is not getattr(replidict, name)] == []
+"""
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize(
+    ("release", "first"), [("0.8.0", "Reverted"), *((each, "Codec") for each in old_release.PEERS)]
+)
+def test_a_fresh_process_finds_every_class_that_a_release_has_pickled(release, first):
+    """It has not imported the package yet, and the first pickle names a module that is gone."""
+    pickled = subprocess.check_output([sys.executable, "-c", DUMP], cwd=old_release.sources(release))
+    subprocess.run([sys.executable, "-c", LOAD, first], input=pickled, cwd=old_release.ROOT, check=True)

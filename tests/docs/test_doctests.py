@@ -11,10 +11,9 @@ import builtins
 import doctest
 import inspect
 import io
-import pkgutil
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import redirect_stdout
 from dataclasses import fields, is_dataclass
 from itertools import pairwise
@@ -58,9 +57,6 @@ def own_classes(kind: type) -> list[type]:
     return [each for each in kind.__mro__ if each.__module__.partition(".")[0] == "replidict"]
 
 
-MODULES = sorted({each.__module__ for kind in CLASSES.values() for each in own_classes(kind)})
-
-
 def methods() -> Iterator[tuple[str, Any]]:
     """All public methods and properties that this package defines for public classes, including inherited ones."""
     for name, kind in CLASSES.items():
@@ -95,12 +91,23 @@ def arguments_of(function: Any) -> list[str]:
     return [name for name in inspect.signature(function).parameters if name not in ("self", "cls")]
 
 
-def examples(modules: Iterable[str]) -> list[doctest.DocTest]:
-    finder = doctest.DocTestFinder(exclude_empty=True)
-    return [test for module in modules for test in finder.find(sys.modules[module]) if test.examples]
+def examples(root: Path, *patterns: str) -> list[doctest.DocTest]:
+    """The examples in these files of a package. doctest's own finder skips a class that claims another module."""
+    return [
+        doctest.DocTestParser().get_doctest(text, {}, f"{path.stem}.{node.name}", str(path), node.lineno)
+        for pattern in patterns
+        for path in sorted(root.glob(pattern))
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        if ">>>" in (text := ast.get_docstring(node) or "")
+    ]
 
 
-@pytest.mark.parametrize("example", examples(MODULES), ids=lambda example: example.name.removeprefix("replidict."))
+PACKAGE = Path(replidict.__file__).parent
+EXAMPLES = examples(PACKAGE, "*.py", "api/*.py", "fsm/values/codec.py")
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
 def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring prints what it shows. It runs with an empty dict `d` and free addresses."""
     monkeypatch.chdir(tmp_path)
@@ -136,6 +143,8 @@ def test_the_examples_are_found() -> None:
     """Each "Example" section of a public docstring has lines that are run."""
     shown = [name for name, each in PUBLIC.items() if "Example" in sections_of(each)]
     assert len(shown) > 40
+    docstrings = {example.docstring for example in EXAMPLES}
+    assert [name for name in shown if inspect.getdoc(PUBLIC[name]) not in docstrings] == []
     assert [name for name in shown if ">>>" not in sections_of(PUBLIC[name])["Example"]] == []
     assert not any("+SKIP" in (inspect.getdoc(each) or "") for each in PUBLIC.values())
 
@@ -207,10 +216,10 @@ TWINS: list[tuple[type, type]] = [
 ]
 """The classes of `replidict.aio`, each with the class for threads whose docstrings explain its methods."""
 
-AIO_EXAMPLES = examples(info.name for info in pkgutil.iter_modules(aio.__path__, "replidict.aio."))
+AIO_EXAMPLES = examples(PACKAGE, "aio/*.py")
 
 
-@pytest.mark.parametrize("example", AIO_EXAMPLES, ids=lambda example: example.name.removeprefix("replidict."))
+@pytest.mark.parametrize("example", AIO_EXAMPLES, ids=lambda example: example.name)
 def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring of `replidict.aio` prints what it shows. It runs with an empty dict `a`."""
     monkeypatch.chdir(tmp_path)
@@ -236,13 +245,7 @@ def run_example_with_await(example: doctest.DocTest) -> None:
 @pytest.mark.parametrize(("folder", "run"), [("api", run_example), ("aio", run_example_with_await)])
 def test_the_examples_of_the_previous_release_still_run(folder, run, tmp_path_factory, monkeypatch) -> None:
     """People have copied them into their programs."""
-    found = [
-        doctest.DocTestParser().get_doctest(text, {}, node.name, str(path), node.lineno)
-        for path in sorted(old_release.sources(old_release.PREVIOUS).glob(f"replidict/{folder}/*.py"))
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
-        if ">>>" in (text := ast.get_docstring(node) or "")
-    ]
+    found = examples(old_release.sources(old_release.PREVIOUS), f"replidict/{folder}/*.py")
     assert len(found) > 7
     for example in found:
         monkeypatch.chdir(tmp_path_factory.mktemp(example.name))

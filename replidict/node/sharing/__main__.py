@@ -3,7 +3,8 @@
 Python runs this file as a script, also from a zip file. It can import only the standard library until the program has
 sent its `sys.path`. The standard streams are a socket to the program (see `node.sharing.launcher`).
 
-This file must stay in this folder: a running program of an earlier release starts it from here after an upgrade.
+A running program starts this path even after its package was upgraded. So if this file moves, the wheel must keep one
+here that runs it, as `tools/shims` does for the path of 0.8.0.
 """
 
 import os

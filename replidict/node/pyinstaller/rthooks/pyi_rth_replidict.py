@@ -7,4 +7,4 @@ if sys.argv[1:2] == ["--replidict-node"] and len(sys.argv) == 4:
 
     main_in_bundle()
 
-sys._replidict_node_option = "--replidict-node"  # type: ignore[attr-defined]  # `node_process.node_command` reads it
+sys._replidict_node_option = "--replidict-node"  # type: ignore[attr-defined]  # `launcher.node_command` reads it
