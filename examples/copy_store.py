@@ -1,24 +1,25 @@
-"""Copy a diskcache or a shelve into a dict: `python examples/copy_store.py SOURCE DIRECTORY`.
+"""Copy a diskcache, a shelve or a sqlitedict into a dict: `python examples/copy_store.py SOURCE DIRECTORY`.
 
-SOURCE is the directory of a `diskcache.Cache`, or the path that was passed to `shelve.open`. DIRECTORY is that of a
-node. If a node is running there, from `replidict serve` for instance, the program uses it; otherwise it runs one while
-it copies.
+SOURCE is the directory of a `diskcache.Cache`, or the path that was passed to `shelve.open` or `SqliteDict`. DIRECTORY
+is that of a node. If a node is running there, from `replidict serve` for instance, the program uses it; otherwise it
+runs one while it copies.
 
 Keys that are in the dict already are not changed. So you can interrupt the program, even kill it, and start it again:
 it copies what is missing. Times to live are copied, but not diskcache's tags. Entries that replidict can't store, such
 as objects of your own classes, are listed at the end, and the exit status is 1.
 
-Both sources contain pickles, so copy only from files that you trust.
+All these sources contain pickles, so copy only from files that you trust.
 """
 
 from __future__ import annotations
 
 import dbm
-import shelve
+import pickle
+import sqlite3
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -40,11 +41,19 @@ class Entry(NamedTuple):
     ttl: float | None = None
 
 
-@click.command(help="Copy a diskcache or a shelve, SOURCE, into the dict of the node in DIRECTORY.")
+@click.command(help="Copy a diskcache, a shelve or a sqlitedict, SOURCE, into the dict of the node in DIRECTORY.")
 @click.argument("source", type=click.Path(path_type=Path))
 @click.argument("directory", type=click.Path(path_type=Path))
-def main(source: Path, directory: Path) -> None:
-    total, entries = from_diskcache(source) if (source / "cache.db").exists() else from_shelve(source)
+@click.option("--table", help="The sqlitedict's table, if its file has several.")
+def main(source: Path, directory: Path, table: str | None) -> None:
+    if source.name == "cache.db" and "Cache" in tables_of(source):
+        source = source.parent
+    if (source / "cache.db").exists():
+        total, entries = from_diskcache(source)
+    elif set(tables_of(source)) - {"Dict"}:  # from Python 3.13 on, a shelve is a database with that table
+        total, entries = from_sqlitedict(source, table)
+    else:
+        total, entries = from_shelve(source)
     with ReplicatedDict[Any, Any](directory, share=True) as d:
         copied, refused = copy(entries, total, d)
     click.echo(
@@ -55,6 +64,14 @@ def main(source: Path, directory: Path) -> None:
     if refused:
         click.echo(f"{len(refused):,} entries can't be kept, and were left out", err=True)
         sys.exit(1)
+
+
+def tables_of(source: Path) -> list[str]:
+    """Return the tables of an SQLite database, or none for any other path."""
+    if source.is_file():
+        with closing(sqlite3.connect(source)) as db, suppress(sqlite3.DatabaseError):
+            return [name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
+    return []
 
 
 def from_diskcache(source: Path) -> tuple[int, Iterator[Entry]]:
@@ -74,22 +91,43 @@ def from_diskcache(source: Path) -> tuple[int, Iterator[Entry]]:
 
 
 def from_shelve(source: Path) -> tuple[int, Iterator[Entry]]:
-    """Return the number of entries in a shelve, and the entries. If a value can't be unpickled, the exception takes its
-    place."""
+    """Return the number of entries in a shelve, and the entries."""
 
     def entries() -> Iterator[Entry]:
         with shelf:
-            for key in shelf:
-                try:
-                    yield Entry(key, shelf[key])
-                except Exception as error:  # noqa: BLE001 -- unpickling can raise anything
-                    yield Entry(key, error)
+            for key in shelf.keys():  # noqa: SIM118 -- not every kind of dbm file can be iterated
+                yield Entry(key.decode() if isinstance(key, bytes) else key, unpickled(shelf[key]))
 
     try:
-        shelf = shelve.open(str(source), "r")  # noqa: S301, SIM115 -- the user trusts this file; `entries` closes it
+        shelf = dbm.open(str(source), "r")  # noqa: SIM115 -- `entries` closes it
     except dbm.error as error:
-        raise click.BadParameter(f"{source} is neither a diskcache nor a shelve: {error}") from None
+        raise click.BadParameter(f"{source} is neither a diskcache, a shelve nor a sqlitedict: {error}") from None
     return len(shelf), entries()
+
+
+def from_sqlitedict(source: Path, table: str | None) -> tuple[int, Iterator[Entry]]:
+    """Return the number of entries in a table of sqlitedict, and the entries."""
+
+    def entries() -> Iterator[Entry]:
+        with closing(db):
+            for key, value in db.execute(f"SELECT key, value FROM {quoted} ORDER BY rowid"):
+                yield Entry(key, unpickled(value))
+
+    tables = tables_of(source)
+    chosen = [name for name in tables if table in (None, name)]
+    if len(chosen) != 1:
+        raise click.UsageError(f"pass --table with one of these: {', '.join(tables)}")
+    quoted = '"' + chosen[0].replace('"', '""') + '"'
+    db = sqlite3.connect(source)
+    return db.execute(f"SELECT count(*) FROM {quoted}").fetchone()[0], entries()
+
+
+def unpickled(data: bytes) -> Any:
+    """Return the value of a pickle. If it can't be unpickled, the exception takes its place."""
+    try:
+        return pickle.loads(data)  # noqa: S301 -- the user trusts this file
+    except Exception as error:  # noqa: BLE001 -- unpickling can raise anything
+        return error
 
 
 def copy(entries: Iterator[Entry], total: int, d: Dict) -> tuple[int, list[str]]:

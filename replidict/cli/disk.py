@@ -40,6 +40,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC
 from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.options import NO_NETWORK
 from replidict.runtime.paths import expand_home, warn_of_remote_file
+from replidict.runtime.stop_signals import exiting_on_signals
 from replidict.security import member_of
 from replidict.storage import schema
 from replidict.storage.archive.checking import check_archive
@@ -430,7 +431,7 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     check_is_local(file, "FILE")
     warn_of_remote_file(file)
     try:
-        with new_file(file) as (temporary, _):
+        with exiting_on_signals(), new_file(file) as (temporary, _):
             made = _receive(client, temporary)
     except (ReplidictError, FileExistsError):
         raise

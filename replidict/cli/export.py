@@ -27,6 +27,7 @@ from replidict.client.rpc import Client
 from replidict.errors import counted, printable
 from replidict.messages import client_messages as msg
 from replidict.runtime.paths import warn_of_remote_file
+from replidict.runtime.stop_signals import exiting_on_signals
 from replidict.runtime.threads import clock
 
 PIPE_TIMEOUT = 3.0
@@ -82,8 +83,8 @@ def export(client: Client, prefix: str, database: Path | None) -> None:
     value's type and remaining `ttl`, and each job's state. An adapter's
     entry also has `expires_at_ms`, the Unix time at which it ends whatever its ttl.
 
-    With --sqlite, each line becomes a row of the table `entries`. A key that is not a string is written as JSON,
-    and has `key_is_json` set.
+    With --sqlite, each line becomes a row of the table `entries`, which `import` reads, too. `key_is_json` marks a key
+    that is not a string.
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     with progress("Export", hidden=database is None and is_terminal(sys.stdout)) as show:
@@ -118,7 +119,8 @@ def _write_database(path: Path, parts: Iterator[list[msg.EncodedEntry]]) -> int:
         raise click.UsageError("--sqlite can't write to standard output: give the name of a new file")
     warn_of_remote_file(path)
     try:
-        return write_table(path, chain.from_iterable(parts))
+        with exiting_on_signals():
+            return write_table(path, chain.from_iterable(parts))
     except FileExistsError as error:
         raise Failure(f"{path} exists, and an export never replaces a file: give another name, or remove it") from error
     except OSError as error:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sqlite3
 import sys
 import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import IO
 
 import click
@@ -18,7 +20,7 @@ from replidict.cli.formats.detection import FORMATS, read_entries
 from replidict.cli.formats.input_limits import check_size, encode_within, long_ints, longest_entry
 from replidict.cli.formats.json_files import duplicate_key
 from replidict.cli.formats.source import FileEntry, InvalidFile, read_chunks
-from replidict.cli.formats.sqlite_tables import open_table
+from replidict.cli.formats.sqlite_tables import is_database, open_table
 from replidict.cli.literals import utf8
 from replidict.cli.lock import connect_without_copy
 from replidict.cli.options import (
@@ -144,6 +146,14 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
         raise InvalidFile(f"{brief(key)}: {error}", entry.line) from error
 
 
+def _encoding(name: str) -> str:
+    try:
+        io.TextIOWrapper(io.BytesIO(), name)  # unlike `codecs.lookup`, this refuses codecs such as base64
+    except (LookupError, ValueError):
+        raise click.BadParameter(f"{brief(name)} is no known encoding: try cp1252, cp1250 or shift_jis") from None
+    return name
+
+
 @click.command("import")
 @click.argument("file", type=INPUT_FILE)
 @click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
@@ -153,6 +163,7 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 )  # fmt: skip
 @click.option("--key", type=utf8, metavar="COLUMN", help="Read CSV or TSV, with the keys in this column.")
 @click.option("--table", type=utf8, metavar="NAME", help="With --key: read this table of a SQLite file.")
+@click.option("--encoding", type=_encoding, metavar="NAME", help="As cp1252.  [default: UTF-8 or UTF-16]")
 @as_json_option
 @node_options
 def import_file(
@@ -161,6 +172,7 @@ def import_file(
     file_format: str | None,
     key: str | None,
     table: str | None,
+    encoding: str | None,
     as_json: bool,
     node: str,
     timeout: float,
@@ -169,29 +181,29 @@ def import_file(
     """Import an export, a table, a settings file, etcd or Consul.
 
     FILE may be - for standard input. Nothing is written until the whole file has been
-    checked. Existing keys are overwritten, except jobs and stream entries. With --table and
-    --prefix, an integer key becomes a string.
+    checked. Existing keys are overwritten, except jobs and stream entries.
     """
     name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
     if key is not None and file_format is not None:
         raise click.UsageError("--key reads a table, and --format another kind of file: give only one of them")
-    if table is not None and key is None:
-        raise click.UsageError("--table needs --key COLUMN: name the column that has the keys")
     if table is not None and file == "-":
         raise click.UsageError("--table can't read standard input: give the database's file")
+    is_table = table is not None or (file != "-" and is_database(Path(file)))
+    if is_table and (file_format or encoding):
+        raise click.UsageError("--format and --encoding are for text files, not for SQLite: leave them out")
     connect = connector(node, timeout, protection)
     with connect() as client:
         limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
         try:
-            if key is not None and table is not None:
-                with open_table(file, table, key) as source:
+            if is_table:
+                with open_table(Path(file), table, key) as source, long_ints():
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
                 with click.open_file(file, "rb") as opened, long_ints():
-                    entries = _read_text(opened, limits, file, file_format, key)
+                    entries = _read_text(opened, limits, file, file_format, key, encoding)
                     _check(checked.add(entries, prefix, limits), _position_in(opened))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
@@ -215,11 +227,15 @@ def import_file(
 
 
 def _read_text(
-    file: IO[bytes], limits: msg.LimitsAnswer, name: str, file_format: str | None, key: str | None
+    file: IO[bytes], limits: msg.LimitsAnswer, name: str, file_format: str | None, key: str | None, encoding: str | None
 ) -> Iterator[FileEntry]:
     if key is None:
-        return read_entries(file, limits, name, file_format)
-    return read_csv(read_chunks(file), longest_entry(limits), key, lambda text: click.echo(f"Hint: {text}", err=True))
+        return read_entries(file, limits, name, file_format, encoding)
+    return read_csv(read_chunks(file, encoding), longest_entry(limits), key, _hint)
+
+
+def _hint(text: str) -> None:
+    click.echo(f"Hint: {text}", err=True)
 
 
 def _position_in(file: IO[bytes]) -> Callable[[], float] | None:

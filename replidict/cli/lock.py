@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from math import inf
@@ -37,6 +37,7 @@ from replidict.cli.output import LOST, NO_ANSWER, Failure, as_unreachable
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout
 from replidict.options import CLOCK_DRIFT
 from replidict.runtime.operating_system import SECONDS_MAX
+from replidict.runtime.stop_signals import exiting_on_signals, handling
 from replidict.runtime.threads import clock
 
 if sys.platform == "win32":
@@ -120,7 +121,7 @@ def lock(
     lock_spec(name, ttl, shared, info)  # check the arguments before connecting
     with (
         _dying_if_interrupted(),
-        _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
+        exiting_on_signals(),  # withdraws the request for the lock, which would hold up others
         closing(ProcessGroup()) as group,
         connect_without_copy(nodes_of(node), timeout, protection) as d,
     ):
@@ -149,24 +150,6 @@ def connect_without_copy(
         return nodes.open(timeout)
     with as_unreachable():
         return ReplicatedDict.connect(nodes, timeout=timeout, copy=False, **protection)
-
-
-@contextmanager
-def _handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
-    """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
-    before = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
-    try:
-        for number in before:
-            signal.signal(number, lambda number, _: handler(number))
-        yield
-    finally:
-        for number, old in before.items():
-            signal.signal(number, old)
-
-
-def _give_up(number: int) -> None:
-    """Exit through an exception, so that the request for the lock is withdrawn and doesn't hold up others."""
-    raise SystemExit(128 + number)
 
 
 @contextmanager
@@ -228,7 +211,7 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
         raise NotImplementedError  # `lock` has refused already
     signals = SimpleQueue[int]()
     held.on_lost(partial(signals.put, signal.SIGCHLD))  # only wakes the loop
-    with _handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
+    with handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
         try:
             group.start(command, {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl)
             return _supervise(group, held, ttl, signals)

@@ -14,9 +14,10 @@ Rules:
 from __future__ import annotations
 
 import signal
+import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import pairwise
 from traceback import walk_tb
 from typing import Any
@@ -62,6 +63,27 @@ def is_from_signal(error: BaseException) -> bool:
         for value in frame.f_locals.values()
         for argument in (value if type(value) is tuple else [value])
     )
+
+
+@contextmanager
+def handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
+    """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
+    before = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
+    try:
+        for number in before:
+            signal.signal(number, lambda number, _: handler(number))
+        yield
+    finally:
+        for number, old in before.items():
+            signal.signal(number, old)
+
+
+def exiting_on_signals() -> AbstractContextManager[None]:
+    """Let SIGTERM and SIGHUP raise `SystemExit` during a `with` block, so that the block cleans up after itself."""
+    if threading.current_thread() is not threading.main_thread():
+        return nullcontext()
+    numbers = [signal.SIGTERM] if sys.platform == "win32" else [signal.SIGHUP, signal.SIGTERM]
+    return handling(numbers, lambda number: sys.exit(128 + number))
 
 
 @contextmanager

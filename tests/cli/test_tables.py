@@ -1,22 +1,30 @@
 """`import --key` reads a table correctly or refuses it with the reason, and `export --sqlite` writes one."""
 
 import csv
+import dbm.dumb
+import glob
 import io
 import json
+import os
+import pickle
+import shelve
+import shutil
+import signal
 import sqlite3
 import sys
 import tracemalloc
 from contextlib import closing
+from pathlib import Path
 
+import diskcache
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from replidict import ReplicatedDict
 from replidict.cli.formats.csv_files import SEPARATORS, read_csv
 from replidict.cli.formats.source import InvalidFile, read_chunks
-from replidict.cli.formats.sqlite_tables import write_table
-from replidict.cli.formats.tables import load_sqlite_utils
+from replidict.cli.formats.sqlite_tables import open_table, write_table
 from replidict.errors import ReplidictError
 from tests.support.clusters import free_addresses
 from tests.support.command import out, run
@@ -70,7 +78,7 @@ def create(script):
     [
         *map(saved, SEPARATORS),
         CLEAN.rstrip(),
-        CLEAN.replace("\n", "\r"),
+        saved(lineterminator="\r", quoting=csv.QUOTE_ALL),
         CLEAN.replace("sku", " SKU "),
         CLEAN.encode("utf-8-sig"),
         saved("\t").encode("utf-16"),
@@ -83,6 +91,10 @@ def create(script):
         "Exported,on,Monday\n\n" + CLEAN,
         "\n" + CLEAN.replace("\nC,", "\n\n,,\n  \nC,") + ",,\n\n",
         CLEAN.replace("\nC,", "\n\ufeffsku,name,note\nC,"),
+        CLEAN.replace("\nC,", "\nSKU, Name, Note\nC,"),
+        CLEAN.replace("\n007", "\n---,----,:--:\n007"),
+        saved(before=["0"]).removeprefix("0"),
+        saved(before=["1"], quoting=csv.QUOTE_ALL).replace('"1"', '""', 1),
         'sku | name | note\n007 | Café | mild, fresh\nB   | 12" record | "two\nlines"\nC   | Mug  |\n',
         'sku, name, note\n007, Café, "mild, fresh"\nB, 12" record, "two\nlines"\nC, Mug,\n',
     ],
@@ -93,12 +105,59 @@ def test_a_csv_file_means_the_same_however_it_was_saved(data):
 
 
 @settings(max_examples=50)
-@given(st.lists(st.text(' ,;\t|"\naé\u2028'), min_size=2, max_size=2), st.sampled_from(SEPARATORS))
+@given(st.lists(st.text(' ,;\t|"\n\raé\u2028'), min_size=2, max_size=2), st.sampled_from(SEPARATORS))
 def test_every_cell_is_read_back(cells, separator):
     """It may contain spaces, quotes, line breaks and any of the separators."""
     text = io.StringIO()
     csv.writer(text, delimiter=separator).writerows([["a", "sku", "b, c"], [cells[0], "k", cells[1]]])
+    assume(separator in ",;" or separator not in "".join(cells))  # such a cell may look like rows
     assert read(text.getvalue()) == {"k": {"a": cells[0], "b, c": cells[1]}}
+
+
+@pytest.mark.parametrize(
+    ("data", "rows"),
+    [
+        ("sku,count\nsku,3\ntea,4\n", {"sku": {"count": "3"}, "tea": {"count": "4"}}),
+        ("sku,value\nsku,Tea\nport,80\n", {"sku": {"value": "Tea"}, "port": {"value": "80"}}),
+        ("sku,field\n1,sku\nb,sku\n", {"1": {"field": "sku"}, "b": {"field": "sku"}}),
+        ("sku,count\n\ntea,4\n\nsku,3\n\n", {"sku": {"count": "3"}, "tea": {"count": "4"}}),
+        ("sku,2025\ntea,3\n--,--\n", {"tea": {"2025": "3"}, "--": {"2025": "--"}}),
+        ("sku\nsku\n", {"sku": {}}),
+    ],
+)
+def test_a_row_that_resembles_a_header_is_data(data, rows):
+    """Nothing else in these files speaks for a second header."""
+    assert read(data) == rows
+
+
+@pytest.mark.parametrize(
+    ("data", "line"),
+    [
+        ("Prices by region, sku\n\nsku,price\ntea,3\n", 3),
+        ("Prices by region, sku\nsku,name\ntea,Tea\n", 2),
+        ("sku,Prices\nsku,name,price\ntea,Tea,3\n", 2),
+        ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
+        ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
+        ("sku,price\ntea,3\nprice,sku\n4,mug\n", 3),
+        ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
+        ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
+    ],
+    ids=range(8),
+)
+def test_a_second_header_is_refused(data, line):
+    """The first was a title or a preamble, or the file has two tables."""
+    with pytest.raises(InvalidFile, match=f"line {line}: this line looks like a header, but line 1 names"):
+        read(data)
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+def test_lines_are_counted_across_chunks(ending):
+    """Whichever byte a chunk ends with."""
+    for padding in range(64):
+        data = ("sku,a" + " " * padding + ending + f"{'k' * 60},{ending}" * 1100).encode()
+        for last, why in [(b"k", "this row has 1 cell"), (b"k,\xe9", ".* is not UTF-8")]:
+            with pytest.raises(InvalidFile, match=f"line 1,102: {why}"):
+                read(data + last)
 
 
 def test_a_space_within_a_name_says_nothing_of_the_cells():
@@ -120,15 +179,17 @@ def test_a_file_may_have_only_keys():
         ("sku,a;sku\n1,2\n", "line 1: the separator could be ',' or ';': add a first line such as sep=,"),
         ("id,kind\n1,tea\n2,sku\n3,mug\n", "line 2: the key's column is named only on line 3"),
         ("sku,a,a\n1,2,3\n", "line 1: 2 columns are named 'a'"),
-        (",sku\n0,a\n", "line 2: column 1 has a value, but no name"),
-        (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header names 3"),
-        (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header names 3"),
+        ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
+        ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
+        (",sku\n0,a\nMazda,b\n", "line 3: column 1 has a value, but no name"),
+        (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
+        (CLEAN + "D,Pot,3,50\n", "line 6: this row has 4 cells, but the header on line 1 names 3"),
         (CLEAN + "D,Pot, blue,\n", "line 6: this row has 4 cells, but the rows above have 3"),
         (CLEAN + " ,Pot,\n", "line 6: the key is missing"),
         (CLEAN + 'D,Pot,"open\nE,Pan,\n', "line 6: a quote is not closed"),
-        (CLEAN.encode("cp1252"), "line 2: .* is not UTF-8: .*CSV UTF-8.*iconv -f cp1252"),
+        (CLEAN.encode("cp1252"), "line 2: .* is not UTF-8: .*pass --encoding NAME.* cp1252"),
         ("€,sku\n".encode("cp1252"), "line 1: .* is not UTF-8"),
-        (b"SQLite format 3\0", "pass --table NAME"),
+        (b"SQLite format 3\0", "can't be read from a pipe"),
     ],
 )
 def test_an_ambiguous_csv_file_is_refused(data, why):
@@ -139,7 +200,6 @@ def test_an_ambiguous_csv_file_is_refused(data, why):
 
 def test_a_csv_file_is_not_held_in_memory():
     """So it may have any number of rows."""
-    load_sqlite_utils()
     data = ("sku,text\n" + f"k,{'x' * 1000}\n" * 4000).encode()
     tracemalloc.start()
     try:
@@ -156,6 +216,48 @@ def test_a_csv_file_is_imported_whole_or_not_at_all(node):
     assert not node.snapshot(linearizable=True)
     done = run(node, "import", "-", "--key", "sku", given=f"Prices\n{CLEAN}".encode())
     assert "the header is on line 2" in done.stderr and node.snapshot(linearizable=True) == ROWS
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(("text", "words"), [("sku,name\na,Zoë €\n", ["--key=sku"]), ('[a]\nname = "Zoë €"\n', [])])
+def test_the_encoding_can_be_named(node, text, words, encoding):
+    """For any format. A byte order mark overrides it."""
+    out(node, "import", "-", "--encoding", "cp1252", *words, given=text.encode(encoding))
+    assert node.snapshot(linearizable=True) == {"a": {"name": "Zoë €"}}
+
+
+@pytest.mark.parametrize("files", [["shop.db"], ["shop.db", "shop.db-wal"], ["shop.db", "shop.db-shm", "shop.db-wal"]])
+def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node, tmp_path, files):
+    """Its program has closed it, or it was copied with its log, or its program was killed."""
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v); INSERT INTO t VALUES ('a', 1)")
+        if len(files) == 1:
+            db.execute("PRAGMA wal_checkpoint")
+        os.mkdir("copy")
+        for name in files:
+            shutil.copy(name, "copy")
+    out(node, "import", "copy/shop.db", "--table", "t", "--key", "k")
+    assert node.snapshot(linearizable=True) == {"a": {"v": 1}}
+    assert sorted(os.listdir("copy")) == files
+
+
+def test_a_database_whose_program_starts_meanwhile_is_refused(node):
+    """It is read without locks, so the rows could be from different moments."""
+    create("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v)")
+    with pytest.raises(InvalidFile, match="has changed it"), open_table(Path("shop.db"), "t", "k"):
+        create("INSERT INTO t VALUES ('a', zeroblob(10000))")
+
+
+def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
+    """Whichever of its files is given. A table is laid out as by sqlitedict, and by shelve from Python 3.13 on."""
+    create(f"CREATE TABLE unnamed(key, value); INSERT INTO unnamed VALUES ('a', x'{pickle.dumps(1).hex()}')")
+    with diskcache.Cache("cache") as cache, shelve.open("own") as own, shelve.Shelf(dbm.dumb.open("dumb")) as dumb:
+        for store in (cache, own, dumb):
+            store["a"] = [1]
+    lines = ["shop.db", "shop.db --table unnamed --key key", "cache/cache.db --table Cache --key key", "cache/cache.db"]
+    for line in [*lines, *glob.glob("own*"), "dumb.dat", "dumb.dir"]:
+        assert "examples/copy_store.py" in run(node, "import", *line.split()).stderr, line
+    assert not node.snapshot(linearizable=True)
 
 
 def test_a_sqlite_table_keeps_its_types_and_its_names(node):
@@ -178,6 +280,9 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
         ("shop.db --table users --key name", "duplicate key 'ann'"),
         ("shop.db --table broken --key id", "SQLite can't read it: Could not decode"),
         ("shop.db --table users", "--table needs --key"),
+        ("shop.db", "pass --table NAME and --key COLUMN. Its tables: 'users', 'broken'"),
+        ("shop.db --table users --key id --encoding cp1252", "are for text files"),
+        ("- --encoding base64", "'base64' is no known encoding"),
         ("- --table users --key id", "can't read standard input"),
         ("shop.db --key id --format json", "give only one"),
     ],
@@ -210,6 +315,40 @@ def test_an_export_to_sqlite_has_what_the_lines_have(node, tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["all.db", "empty.db"]
 
 
+@pytest.mark.parametrize("words", [[], ["--table", "entries", "--key", "key"]])
+def test_an_export_to_sqlite_imports_again(node, words):
+    """With its keys, values, ttls and jobs. SQL finds its text, and a row that SQL has spoiled is refused."""
+    node.update({"1": "Zoë", 1: b"\xff", (1, "é"): {2: None}, "": "\ud800", "a\0b": 1e300})
+    node.set("session", None, ttl=3600)
+    node.queue("mail/").put("welcome", priority=2)
+    before = node.snapshot()
+    out(node, "export", "--sqlite", "shop.db")
+    with ReplicatedDict("other", address=free_addresses(1)[0], timeout=60) as other:
+        out(other, "import", "shop.db", *words)
+        assert [*other.snapshot(linearizable=True).items()] == [*before.items()]
+        assert 3000 < other.ttl("session") <= 3601 and other.ttl("1") is None
+        assert [job.priority for job in other.queue("mail/").scan()] == [2]
+    create("UPDATE entries SET value = 'Zoe' WHERE value LIKE '%Zoë%'")
+    assert "row 1: its value 'Zoe' is not valid JSON" in run(node, "import", "shop.db", *words).stderr
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="SIGTERM can't be handled there")
+@pytest.mark.parametrize(
+    ("words", "step"),
+    [("export --sqlite", "formats.sqlite_tables.sync"), ("backup", "disk.check")],
+)
+def test_sigterm_leaves_no_file(node, monkeypatch, words, step):
+    """It arrives when the temporary file has been written."""
+
+    def terminate(path):
+        assert path.exists() and callable(signal.getsignal(signal.SIGTERM))
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(f"replidict.cli.{step}", terminate)
+    assert run(node, *words.split(), "all.db").exit_code == 128 + signal.SIGTERM
+    assert not os.listdir()
+
+
 def test_an_export_that_fails_leaves_no_file(tmp_path):
     """A part of a dict must not look like all of it."""
 
@@ -228,4 +367,4 @@ def test_a_broken_pandas_is_named(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "sqlite_utils", raising=False)
     with pytest.raises(ReplidictError, match=r"binary incompatibility.*pandas"):
-        load_sqlite_utils()
+        write_table(tmp_path / "all.db", [])

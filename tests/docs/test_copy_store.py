@@ -1,11 +1,14 @@
-"""`examples/copy_store.py` copies real diskcaches and shelves into a dict."""
+"""`examples/copy_store.py` copies diskcaches, shelves and sqlitedicts into a dict."""
 
 from __future__ import annotations
 
+import pickle
 import re
 import shelve
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -97,3 +100,14 @@ def test_a_source_that_is_not_there_is_an_error(name: str, tmp_path: Path) -> No
     assert done.returncode == 2
     assert "neither" in done.stderr
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_sqlitedict_is_copied(tmp_path: Path) -> None:
+    """Its table is laid out as sqlitedict does. If the file has several, the user has to choose."""
+    with closing(sqlite3.connect(tmp_path / "old.sqlite", isolation_level=None)) as db:
+        db.execute("CREATE TABLE unnamed (key TEXT PRIMARY KEY, value BLOB)")
+        db.execute("INSERT INTO unnamed VALUES ('a', ?)", [pickle.dumps([1, 2])])
+        assert copy(tmp_path / "old.sqlite", tmp_path / "d").returncode == 0
+        db.execute("CREATE TABLE users (key TEXT PRIMARY KEY, value BLOB)")
+    assert "--table with one of these: unnamed, users" in copy(tmp_path / "old.sqlite", tmp_path / "d").stderr
+    assert content(tmp_path / "d") == {"a": [1, 2]}

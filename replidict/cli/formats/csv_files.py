@@ -1,31 +1,48 @@
 """Reads CSV and TSV files, as spreadsheets and people save them.
 
-Rules:
+The header is found by the name of the key's column, within the first `HEADER_WITHIN` lines. The separator is the one
+with which a row has that name, unless Excel's line `sep=` names it. These are the cases, with `--key sku`:
 
-1. The header is the first row that has the name of the key's column. The separator is the one with which there is such
-   a row, unless Excel's line `sep=` names it.
-2. Rows above the header are a title. If one of them could also be a row of data, the file is refused.
-3. Empty rows, empty columns without a name, and repetitions of the header are left out.
-4. All rows must have the same number of cells. Otherwise a separator without quotes may have shifted some of them.
-5. Cells stay as they are. But if the header has a space after or before each separator, such spaces are not part of
+| Row                                                            | Example           | It is                      |
+|----------------------------------------------------------------|-------------------|----------------------------|
+| The first that has the name, and other cells                   | `sku,price`       | the header                 |
+| Has only the name, and no row has it with other cells          | `sku`             | the header                 |
+| Above the header: narrower, or set apart by an empty row       | `Prices`          | a title, which is left out |
+| Above the header: any other                                    | `id,kind`         | refused, as it may be data |
+| Has only dashes, right below the header                        | `---,-----`       | left out                   |
+| Has the header's names again, in the same order                | `SKU,Price`       | left out                   |
+| Has the name again, and another width than the header          | `sku,price,stock` | refused as a second header |
+| Has the name again, after an empty row and above a filled one  | `sku,2026`        | refused as a second header |
+| Has the name again, and another of the header's names          | `price,sku`       | refused as a second header |
+| Has the name again and no number, although the header has one  | `sku,name`        | refused as a second header |
+| Has the name in another column and no number, as the first row | `name,sku`        | refused as a second header |
+| Any other. If its key is the name, the user gets a hint.       | `sku,3`           | data                       |
+
+A second header means that the first was a title or a preamble, or that the file has two tables. Only its author knows.
+
+Rules for the data:
+
+1. Empty rows and empty columns without a name are left out. So is a first column without a name that has row numbers,
+   as pandas and R write it.
+2. All rows must have the same number of cells. Otherwise a separator without quotes may have shifted some of them.
+3. Cells stay as they are. But if the header has a space after or before each separator, such spaces are not part of
    any cell.
+4. Databases write tabs and bars without quoting. So with those, a quoted cell is refused if each of its lines is a
+   whole row.
 """
 
 from __future__ import annotations
 
 import csv
-import io
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
 
-from typing_extensions import override
-
 from replidict.cli.formats.source import FileEntry, InvalidFile, split_lines
-from replidict.cli.formats.tables import load_sqlite_utils, name_among, no_such
+from replidict.cli.formats.tables import name_among, no_such
 from replidict.errors import brief, counted
 
 SEPARATORS = ",;\t|"
@@ -39,66 +56,88 @@ _DECLARATION = re.compile(r'"?sep=([^\w"])"?[,;\t ]*', re.IGNORECASE)
 _QUOTED = re.compile(r'"[^"]*"')
 """Matches a part of a line that is in double quotes."""
 
-_EXTRA = " extra"
-"""Where sqlite-utils puts cells beyond the last column. No name in a `_Row` begins with a space."""
+_NUMBER = re.compile(r"[-+$€£]?[.,]?\d[\d\s.,:/%+TZeE-]*")
+"""Matches a number, a date or a time."""
+
+_DASHES = re.compile(r"[:-]*--[:-]*")
+"""Matches the joined cells of a line that underlines the header, as in Markdown and the output of sqlcmd."""
+
+_QUOTE_QUOTES = 'put a cell that has quotes in quotes, and double those inside it, as in "a 12"" record"'
 
 
 class _Row(NamedTuple):
-    """One of the first rows of a file, as it is read with one separator. Its cells have no spaces around them."""
+    """A row of a file, as it is read with one separator."""
 
     separator: str
     line: int
     cells: list[str]
-    text: str
+    lines: list[str]
+    """The row as it is written. A cell may contain line breaks."""
+
+    @property
+    def text(self) -> str:
+        """All of `lines`."""
+        return "".join(self.lines)
 
     @property
     def filled(self) -> list[str]:
-        """The cells that are not empty."""
-        return [cell for cell in self.cells if cell]
-
-    @property
-    def last_line(self) -> int:
-        """The line on which the row ends. A cell may contain line breaks."""
-        return self.line + self.text.count("\n") - 1
+        """The cells that are not empty, without spaces around them."""
+        return [stripped for cell in self.cells if (stripped := cell.strip())]
 
 
 def read_csv(chunks: Iterable[str], longest: int, key: str, hint: Callable[[str], object]) -> Iterator[FileEntry]:
-    """Yield an entry for each row. `key` is the name of the column with the keys. `hint` is told if a title was left
-    out. Raises `InvalidFile`."""
+    """Yield an entry for each row. `key` is the name of the column with the keys. `hint` gets remarks for the user,
+    such as that a title was left out. Raises `InvalidFile`."""
     csv.field_size_limit(longest)
     key = key.strip()
-    lines = (f"{line}\n" for _, line in split_lines(chunks, longest))
+    lines = split_lines(chunks, longest)
     beginning = [*islice(lines, HEADER_WITHIN)]
     separators = SEPARATORS
-    if beginning and (declared := _DECLARATION.fullmatch(beginning[0][:-1])):
+    if beginning and (declared := _DECLARATION.fullmatch(beginning[0].rstrip("\r\n"))):
         separators = declared[1]
         beginning[0] = "\n"
-    *above, header = _up_to_header([_rows(beginning, separator) for separator in separators], key)
+    *above, header = _up_to_header([_first_rows(beginning, separator) for separator in separators], key)
     _check_header(header, above)
     key = name_among(header.filled, key) or key
     if any(row.filled for row in above):
         hint(f"the header is on line {header.line}, so the text above it is not imported")
-    yield from _entries(chain(beginning[header.last_line :], lines), header, key)
+    end_of_header = header.line + len(header.lines) - 1
+    rows = _rows_below(header, chain(beginning[end_of_header:], lines))
+    yield from _entries(_data_rows(rows, header, key), header, key, hint)
+
+
+def _rows(lines: Iterable[str], first_line: int, separator: str, **dialect: Any) -> Iterator[_Row]:
+    """Yield the rows of these lines. Raises `InvalidFile` if one can't be parsed."""
+    line = first_line
+    lines_of_row: list[str] = []
+
+    def remembered(text: str) -> str:
+        lines_of_row.append(text)
+        return text
+
+    try:
+        for cells in csv.reader(map(remembered, lines), delimiter=separator, **dialect):
+            yield _Row(separator, line, cells, lines_of_row.copy())
+            line += len(lines_of_row)
+            lines_of_row.clear()
+    except csv.Error as error:
+        causes = "a quote is not closed, something other than the separator follows it, or a cell is too long"
+        raise InvalidFile(f"{causes} ({error}): {_QUOTE_QUOTES}", line) from error
 
 
 # -- the header -------------------------------------------------------------------------------------------------------
 
 
-def _rows(lines: list[str], separator: str) -> list[_Row]:
-    """Read some lines leniently, because this may be the wrong separator."""
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=separator != " ")
-    rows = []
-    start = 0
-    with suppress(csv.Error):  # a cell is too long, which is reported if it comes after the header
-        for cells in reader:
-            text = "".join(lines[start : reader.line_num])
-            rows.append(_Row(separator, start + 1, [cell.strip() for cell in cells], text))
-            start = reader.line_num
-    return rows
+def _first_rows(lines: list[str], separator: str) -> list[_Row]:
+    """Read some lines leniently, because this may be the wrong separator. The cells get no spaces around them."""
+    rows: list[_Row] = []
+    with suppress(InvalidFile):  # a cell is too long, which is reported if it comes after the header
+        rows.extend(_rows(lines, 1, separator, skipinitialspace=separator != " "))
+    return [row._replace(cells=[cell.strip() for cell in row.cells]) for row in rows]
 
 
 def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
-    """Return the header and the rows above it (rule 1). `readings` has the first rows for each separator."""
+    """Return the header and the rows above it. `readings` has the first rows for each separator."""
     found = [rows[: index + 1] for rows in readings for index, row in enumerate(rows) if name_among(row.filled, key)]
     if not found:
         raise _without_header(readings, key)
@@ -114,7 +153,7 @@ def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
 
 
 def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
-    rows = [row for reading in readings for row in reading if row.text.strip(f"{SEPARATORS} \n") and row.filled]
+    rows = [row for reading in readings for row in reading if row.text.strip(f"{SEPARATORS} \r\n") and row.filled]
     if not rows:
         return InvalidFile("it is empty")
     # The header is probably the first of the rows with the most common shape.
@@ -126,7 +165,7 @@ def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
 
 
 def _check_header(header: _Row, above: list[_Row]) -> None:
-    """Raise `InvalidFile` if a name is repeated, or a row above the header may be data (rule 2)."""
+    """Raise `InvalidFile` if a name is repeated, or a row above the header may be data."""
     for name, count in Counter(header.filled).items():
         if count > 1:
             raise InvalidFile(f"{count} columns are named {brief(name)}: give each a name of its own", header.line)
@@ -141,103 +180,116 @@ def _check_header(header: _Row, above: list[_Row]) -> None:
             )
 
 
-# -- the rows ---------------------------------------------------------------------------------------------------------
+def _data_rows(rows: Iterator[_Row], header: _Row, key: str) -> Iterator[_Row]:
+    """Yield the rows below the header that have data. Raises `InvalidFile` at a second header."""
+    folded_key = key.casefold()
+    above = header
+    end = _Row(header.separator, 0, [], [])
+    for row, below in pairwise(chain(rows, [end])):
+        text = "".join(row.cells).replace(" ", "")
+        is_left_out = not text.strip() or (above is header and _DASHES.fullmatch(text))
+        may_name_key = folded_key in "".join(row.cells).casefold()  # a quick test, which most rows fail
+        if may_name_key and len(header.filled) > 1 and folded_key in _names_in(row):
+            is_left_out = _names_in(row) == _names_in(header)
+            if not is_left_out and _is_second_header(row, above, below, header, folded_key):
+                raise InvalidFile(
+                    f"this line looks like a header, but line {header.line} names the column {brief(key)}, too. Remove "
+                    "the lines above the real header, or split the file. If this line is data, rename that column",
+                    row.line,
+                )
+        if not is_left_out:
+            yield row
+        above = row
 
 
-class _Lines(io.BufferedIOBase):
-    """A file for sqlite-utils that returns one line for each read. So it knows on which line a row begins."""
+def _names_in(row: _Row) -> list[str]:
+    """Return the cells as they are compared with a header. Files that were joined may each have a byte order mark."""
+    names = [cell.removeprefix("\ufeff").strip().casefold() for cell in row.cells]
+    while not names[-1]:
+        names.pop()
+    return names
 
-    def __init__(self, header: str, lines: Iterator[str], last_line: int) -> None:
-        self._lines = enumerate(chain([header], lines), last_line)
-        self._begins_after = last_line
-        self._last_read = last_line
-        self.row_line = last_line
-        """The line on which the current row begins."""
 
-    @override
-    def readable(self) -> bool:
+def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, key: str) -> bool:
+    """Whether a row that has the name of the key's column is not data (see the table of cases)."""
+    names = _names_in(row)
+    header_names = _names_in(header)
+    has_other_width = not len(names) <= len(header_names) <= len(row.cells)
+    begins_block = not above.filled and bool(below.filled)
+    shared_names = set(filter(None, names)) & set(header_names)
+    if has_other_width or begins_block or len(shared_names) > 1:
         return True
-
-    @override
-    def read1(self, size: int = -1) -> bytes:
-        self._last_read, line = next(self._lines, (self._last_read, ""))
-        if self.row_line <= self._begins_after and line != "\n":
-            self.row_line = self._last_read
-        return line.encode()
-
-    def end_row(self) -> None:
-        """Note that the lines up to here belong to earlier rows."""
-        self._begins_after = self._last_read
+    is_in_other_column = names.index(key) != header_names.index(key)
+    return not _has_number(row) and (_has_number(header) or (above is header and is_in_other_column))
 
 
-def _parsed(lines: Iterator[str], header: _Row, names: list[str]) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield each row below the header with its line. A cell that is missing is None."""
-    load_sqlite_utils()
-    from sqlite_utils.utils import Format, rows_from_file
+def _has_number(row: _Row) -> bool:
+    return any(map(_NUMBER.fullmatch, row.filled))
 
-    class Dialect(csv.excel):
-        delimiter = header.separator
-        skipinitialspace = _has_spaces(header, f"{header.separator} ")
-        strict = True
 
-    first = io.StringIO()
-    csv.writer(first, Dialect, quoting=csv.QUOTE_ALL).writerow(names)
-    file: Any = _Lines(first.getvalue(), lines, header.last_line)
-    rows, _ = rows_from_file(file, Format.CSV, Dialect, "utf-8", extras_key=_EXTRA)
-    try:
-        for row in rows:
-            yield file.row_line, row
-            file.end_row()
-    except csv.Error as error:
-        causes = "a quote is not closed, something other than the separator follows it, or a cell is too long"
-        advice = 'put a cell that has quotes in quotes, and double those inside it, as in "a 12"" record"'
-        raise InvalidFile(f"{causes} ({error}): {advice}", file.row_line) from error
+# -- the data ---------------------------------------------------------------------------------------------------------
+
+
+def _rows_below(header: _Row, lines: Iterator[str]) -> Iterator[_Row]:
+    """Yield all rows below the header. Raises `InvalidFile` if quotes may have merged some (rule 4)."""
+    separator = header.separator
+    may_lack_quoting = separator in "\t|" and '"' not in header.text
+    has_spaces = _has_spaces(header, f"{separator} ")
+    for row in _rows(lines, header.line + len(header.lines), separator, skipinitialspace=has_spaces, strict=True):
+        if may_lack_quoting and len(row.lines) > 1 and _are_whole_rows(row.lines, header):
+            last_line = row.line + len(row.lines) - 1
+            raise InvalidFile(
+                f"a quote opens a cell that ends on line {last_line:,}, but each of these lines looks like a row. If "
+                f"they are rows, {_QUOTE_QUOTES}. If they are one cell, save the file with commas",
+                row.line,
+            )
+        yield row
+
+
+def _are_whole_rows(lines: list[str], header: _Row) -> bool:
+    widths = {line.count(header.separator) + 1 for line in lines if line.strip("\r\n")}
+    return widths == {len(header.cells)} and len(header.cells) > 1
 
 
 def _has_spaces(header: _Row, spaced: str) -> bool:
-    """Whether each separator is written as `spaced`, which has a space on one side of it (rule 5)."""
+    """Whether each separator is written as `spaced`, which has a space on one side of it (rule 3)."""
     spaces = _QUOTED.sub("name", header.text).count(spaced)
     return header.separator != " " and 0 < len(header.filled) - 1 <= spaces
 
 
-def _entries(lines: Iterator[str], header: _Row, key: str) -> Iterator[FileEntry]:
-    names = header.cells.copy()
-    while not names[-1]:
-        names.pop()
-    unnamed = {f" {number}": number for number, name in enumerate(names, 1) if not name}
-    for name, number in unnamed.items():
-        names[number - 1] = name
+def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: Callable[[str], object]) -> Iterator[FileEntry]:
+    names = header.cells[: len(_names_in(header))]
+    unnamed = [index for index, name in enumerate(names) if not name]
     is_padded = _has_spaces(header, f" {header.separator}")
     width = 0
-    for line, row in _parsed(lines, header, names):
-        extra = row.pop(_EXTRA, [])
-        cells = [cell for cell in row.values() if cell is not None] + extra
-        if not "".join(cells).strip() or _is_repeated(header, cells):
-            continue
-        if len(cells) < len(names) or "".join(extra).strip():
-            raise _wrong_width(len(cells), f"the header names {len(names)}", header, line)
+    for row in rows:
+        cells = row.cells
+        if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
+            raise _wrong_width(row, f"the header on line {header.line} names {len(names)}")
+        if not width and unnamed[:1] == [0] and cells[0].strip().isdecimal():
+            hint("the first column has no name, so its row numbers are not imported")
         if width and len(cells) != width:
-            raise _wrong_width(len(cells), f"the rows above have {width}", header, line)
+            raise _wrong_width(row, f"the rows above have {width}")
         width = len(cells)
-        for name, number in unnamed.items():
-            if row.pop(name).strip():
-                raise InvalidFile(f"column {number} has a value, but no name: give it one on line {header.line}", line)
-        if not row[key].strip():
-            raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", line)
-        values = {name: cell.rstrip(" ") for name, cell in row.items()} if is_padded else row
-        yield FileEntry(line, values.pop(key), values)
+        for index in unnamed:
+            cell = cells[index].strip()
+            if cell and not (index == 0 and cell.isdecimal()):
+                why = f"column {index + 1} has a value, but no name: give it one on line {header.line}"
+                raise InvalidFile(why, row.line)
+        if is_padded:
+            cells = [cell.rstrip(" ") for cell in cells]
+        values = dict(zip(names, cells, strict=False))
+        values.pop("", None)
+        if not values[key].strip():
+            raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", row.line)
+        if values[key].casefold() == key.casefold():
+            hint(f"line {row.line:,} is imported as a row, although its key is the name of the column")
+        yield FileEntry(row.line, values.pop(key), values)
 
 
-def _is_repeated(header: _Row, cells: list[str]) -> bool:
-    """Whether this row is the header again, as in files that were joined."""
-    if len(cells) != len(header.cells) or len(cells) == 1 or cells[1].strip() != header.cells[1]:
-        return False
-    return [cell.removeprefix("\ufeff").strip() for cell in cells] == header.cells
-
-
-def _wrong_width(count: int, expected: str, header: _Row, line: int) -> InvalidFile:
+def _wrong_width(row: _Row, expected: str) -> InvalidFile:
     return InvalidFile(
-        f"this row has {counted(count, 'cell')}, but {expected}: give it one for each column, and put quotes around "
-        f"any that contains {header.separator!r}",
-        line,
+        f"this row has {counted(len(row.cells), 'cell')}, but {expected}: give it one for each column, and put quotes "
+        f"around any that contains {row.separator!r}",
+        row.line,
     )

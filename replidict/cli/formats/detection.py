@@ -23,7 +23,15 @@ from replidict.cli.formats.exports import is_export, read_export
 from replidict.cli.formats.input_limits import MAX_DOCUMENT, longest_entry
 from replidict.cli.formats.json_files import parse_json, read_object
 from replidict.cli.formats.other_stores import is_consul, is_etcd, read_consul, read_etcd, refuse_envelope
-from replidict.cli.formats.source import FileEntry, InvalidFile, join_chunks, line_at, read_chunks, split_lines
+from replidict.cli.formats.source import (
+    FileEntry,
+    InvalidFile,
+    join_chunks,
+    line_at,
+    read_chunks,
+    split_lines,
+    with_unix_line_endings,
+)
 from replidict.cli.formats.toml import NotToml, read_toml
 from replidict.messages.client_messages import LimitsAnswer
 
@@ -85,16 +93,16 @@ _NOT_PLAIN = {
 
 
 def read_entries(
-    file: IO[bytes], limits: LimitsAnswer, name: str = "", file_format: str | None = None
+    file: IO[bytes], limits: LimitsAnswer, name: str = "", file_format: str | None = None, encoding: str | None = None
 ) -> Iterator[FileEntry]:
     """Read the entries of a file with this name. `file_format` is one of `FORMATS`, or None to detect it. Raises
     `InvalidFile`."""
-    chunks = read_chunks(file)
+    chunks: Iterator[str] = map(with_unix_line_endings, read_chunks(file, encoding))
     beginning = next(chunks)
     chunks = chain([beginning], chunks)
     longest = longest_entry(limits)
     if file_format in (None, "json") and is_export(beginning):
-        return read_export(split_lines(chunks, longest))
+        return read_export(enumerate(split_lines(chunks, longest), 1))
     text = join_chunks(chunks, max(MAX_DOCUMENT, longest))
     if not text or text.isspace():
         raise InvalidFile("it is empty")

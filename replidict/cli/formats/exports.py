@@ -35,12 +35,12 @@ END = {MARK: "end"}
 """The last line of an export."""
 
 _parser = json.JSONDecoder(object_pairs_hook=lambda pairs: from_tagged(unique_members(pairs)), parse_float=exact_float)
-write_json = json.JSONEncoder(allow_nan=False).encode
+_write_json = json.JSONEncoder(allow_nan=False).encode
 
 
 def line_of(entry: msg.EncodedEntry) -> str:
     """Return this entry as a line of an export. Raises the same errors as `fields_of`."""
-    return write_json(fields_of(entry)) + "\n"
+    return _write_json(fields_of(entry)) + "\n"
 
 
 def fields_of(entry: msg.EncodedEntry) -> dict[str, object]:
@@ -97,6 +97,21 @@ def _job_of(key: object, fields: object) -> msg.JobDetails:
     return job
 
 
+def entry_of(fields: dict[str, Any], line: int | None) -> FileEntry:
+    """Check the fields of an exported entry, and return it. Raises `ValueError` if they are invalid."""
+    if not {"key", "value"} <= fields.keys() <= {"key", "value", "ttl", "expires_at_ms", "job"}:
+        raise ValueError("an entry must have a key and a value, and may have a ttl and a job")
+    ttl = fields.get("ttl")
+    if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
+        raise ValueError("ttl must be a number of seconds above 0")
+    wall_ms = fields.get("expires_at_ms", 0)
+    if "expires_at_ms" in fields and not (ttl and type(wall_ms) is int and 0 < wall_ms < 2**63):
+        raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
+    job = _job_of(fields["key"], fields["job"]) if "job" in fields else None
+    # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
+    return FileEntry(line, fields["key"], fields["value"], ttl and float(min(ttl, sys.float_info.max)), job, wall_ms)
+
+
 def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
     """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
     last: Any = END
@@ -114,19 +129,10 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
                 raise InvalidFile("the end of the export before this line is missing. Export it again", number)
             if last in (BEGIN, END):  # a file may contain several exports in a row
                 continue
-            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl", "expires_at_ms", "job"}:
-                raise ValueError("an entry must have a key and a value, and may have a ttl and a job")
-            ttl = last.get("ttl")
-            if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
-                raise ValueError("ttl must be a number of seconds above 0")
-            wall_ms = last.get("expires_at_ms", 0)
-            if "expires_at_ms" in last and not (ttl and type(wall_ms) is int and 0 < wall_ms < 2**63):
-                raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
-            job = _job_of(last["key"], last["job"]) if "job" in last else None
+            entry = entry_of(last, number)
         except ValueError as error:
             raise InvalidFile(f"{error}: {brief(line)}", number) from error
-        # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
-        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)), job, wall_ms)
+        yield entry
     if last != END:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number

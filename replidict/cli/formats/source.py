@@ -1,6 +1,7 @@
 """Reads the text of a file, and defines what the readers of all formats return and raise.
 
-A file may have any Unicode encoding, with or without a byte order mark, and any line endings.
+A file may have any Unicode encoding, with or without a byte order mark, or the encoding that the user names. It may
+have any line endings.
 """
 
 from __future__ import annotations
@@ -21,9 +22,15 @@ CHUNK = 64 * 1024
 _CONVERT = "save what is in it as JSON, TOML or CSV"
 """The advice for a binary file that can't be imported."""
 
+COPY_STORE = "whose values are pickles: copy it with examples/copy_store.py, from replidict's repository"
+"""The advice for a file of shelve, sqlitedict or diskcache."""
+
+SQLITE = b"SQLite format 3"
+PICKLES = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+
 _BINARY = {
-    b"SQLite format 3": "an SQLite database: pass --table NAME and --key COLUMN",
-    **dict.fromkeys([b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05"], f"a pickle: {_CONVERT}"),
+    SQLITE: "an SQLite database, which can't be read from a pipe: give its file",
+    **dict.fromkeys(PICKLES, f"a pickle: {_CONVERT}. Or it is a part of a shelve, {COPY_STORE}"),
     b"\x1f\x8b": "a file compressed with gzip: unpack it first",
     b"PK\x03\x04": f"a ZIP file or a spreadsheet: {_CONVERT}",
     b"\xd0\xcf\x11\xe0": f"a file of Microsoft Office: {_CONVERT}",
@@ -32,10 +39,14 @@ _BINARY = {
 """Binary files that users may try to import by mistake. Maps the first bytes of such a file to what it is, and
 what to do."""
 
-_SAVE_AS_UTF8 = (
-    'save the file as UTF-8, because it does not say which encoding it has. In Excel, choose Save As and the type "CSV '
-    'UTF-8". Or convert it, for instance from Western European Windows: iconv -f cp1252 -t utf-8 FILE > NEW_FILE'
+_DBM = re.compile(rb"[\xcd-\xd1]\x9aW\x13|\0\x06\x15a|\0.{11}a\x15\x06\0|'[^\n]*', \(\d+, \d+\)\r?\n", re.DOTALL)
+"""How the files of a shelve begin: with GNU dbm, with Berkeley DB on macOS and on Linux, and with `dbm.dumb`."""
+
+_NAME_ENCODING = (
+    "save the file as UTF-8, or pass --encoding NAME. Excel on Windows saves cp1252 in Western Europe and the Americas"
 )
+
+_LINE = re.compile(r"[^\r\n]*+(?:\r\n?|\n|\Z)")
 
 _NOT_TEXT = re.compile(r"[\0\ud800-\udfff]")
 
@@ -69,54 +80,74 @@ def too_long(limit: int, line: int) -> InvalidFile:
     return InvalidFile(f"it has more than {limit:,} characters, which is too much for one entry", line)
 
 
-def read_chunks(file: IO[bytes]) -> Iterator[str]:
-    """Yield the text of a file in chunks, with Unix line endings. Raises `InvalidFile` if it is not text."""
+def with_unix_line_endings(text: str) -> str:
+    """Return the text with LF in place of CR LF and CR."""
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_chunks(file: IO[bytes], encoding: str | None = None) -> Iterator[str]:
+    """Yield the text of a file in chunks, which never end between CR and LF. `encoding` counts unless the file's first
+    bytes show a Unicode encoding. Raises `InvalidFile` if the file is not text in that encoding."""
     data = file.read(CHUNK)
-    for signature, description in _BINARY.items():
-        if data.startswith(signature):
-            raise InvalidFile(f"this is {description}")
-    encoding = json.detect_encoding(data[:4])
-    # Invalid UTF-8 becomes lone surrogates, so that the error can show the line.
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)("surrogateescape"), translate=True)
+    _refuse_binary(data)
+    detected = json.detect_encoding(data[:4])
+    encoding = (encoding or "UTF-8") if detected == "utf-8" else detected.removesuffix("-sig").upper()
+    # Invalid bytes become lone surrogates, so that the error can show the line.
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)("surrogateescape"), translate=False)
     lines = 0
+    at_end = len(data) < CHUNK
+    data = data.removeprefix(codecs.BOM_UTF8)
     while True:
-        at_end = len(data) < CHUNK
         try:
             text = decoder.decode(data, final=at_end)
         except UnicodeError as error:
-            raise InvalidFile(f"it begins as {encoding}, but is not valid: save the file as UTF-8") from error
-        if ("\0" in text or not text.isascii()) and (found := _NOT_TEXT.search(text)):
-            line = line_at(text, found.start())
-            if found[0] == "\0":
-                raise InvalidFile("it has a null byte, so the file is binary or damaged", lines + line)
-            quoted = brief(text.split("\n")[line - 1].strip())
-            raise InvalidFile(f"{quoted} is not UTF-8: {_SAVE_AS_UTF8}", lines + line)
-        lines += text.count("\n")
+            raise InvalidFile(f"it is not valid {encoding}: save the file as UTF-8") from error
+        unix_text = with_unix_line_endings(text)
+        _check_text(unix_text, encoding, lines)
+        lines += unix_text.count("\n")
         yield text
         if at_end:
             return
         data = file.read(CHUNK)
+        at_end = len(data) < CHUNK
 
 
-def split_lines(chunks: Iterable[str], limit: int) -> Iterator[tuple[int, str]]:
-    """Yield each line with its number. Raises `InvalidFile` as soon as a line is known to be longer than `limit`."""
+def _refuse_binary(beginning: bytes) -> None:
+    for signature, description in _BINARY.items():
+        if beginning.startswith(signature):
+            raise InvalidFile(f"this is {description}")
+    if _DBM.match(beginning):
+        raise InvalidFile(f"this is a dbm file, probably of a shelve, {COPY_STORE}")
+
+
+def _check_text(text: str, encoding: str, lines_before: int) -> None:
+    """Raise `InvalidFile` if a chunk has a null byte, or bytes that could not be decoded."""
+    if ("\0" in text or not text.isascii()) and (found := _NOT_TEXT.search(text)):
+        line = line_at(text, found.start())
+        if found[0] == "\0":
+            raise InvalidFile("it has a null byte, so the file is binary or damaged", lines_before + line)
+        quoted = brief(text.split("\n")[line - 1].strip())
+        raise InvalidFile(f"{quoted} is not {encoding}: {_NAME_ENCODING}", lines_before + line)
+
+
+def split_lines(chunks: Iterable[str], limit: int) -> Iterator[str]:
+    """Yield each line with its ending. Raises `InvalidFile` as soon as a line is known to be longer than `limit`."""
     number = 1
     length = 0
     pieces: list[str] = []
     for chunk in chunks:
-        *ends, rest = chunk.split("\n")
-        for end in ends:
-            line = "".join([*pieces, end])
-            pieces = []
-            length = 0
-            yield number, line
-            number += 1
-        pieces.append(rest)
-        length += len(rest)
+        for piece in _LINE.findall(chunk):
+            pieces.append(piece)
+            length += len(piece)
+            if piece.endswith(("\n", "\r")):
+                yield "".join(pieces)
+                number += 1
+                length = 0
+                pieces = []
         if length > limit:
             raise too_long(limit, number)
     if length:
-        yield number, "".join(pieces)
+        yield "".join(pieces)
 
 
 def join_chunks(chunks: Iterable[str], limit: int) -> str:

@@ -1,33 +1,66 @@
-"""Reads a table of a user's SQLite database, and writes an export as one."""
+"""Reads a table of a user's SQLite database, and writes and reads an export as one.
+
+sqlite-utils is imported only when it is needed, because it imports pandas and NumPy if they are installed.
+"""
 
 from __future__ import annotations
 
+import json
+import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from replidict.cli.formats.exports import fields_of, write_json
-from replidict.cli.formats.source import FileEntry, InvalidFile
-from replidict.cli.formats.tables import load_sqlite_utils, name_among, no_such
-from replidict.errors import brief
+from replidict.cli.formats.exports import entry_of, fields_of, from_line
+from replidict.cli.formats.source import COPY_STORE, PICKLES, SQLITE, FileEntry, InvalidFile
+from replidict.cli.formats.tables import name_among, no_such
+from replidict.errors import ReplidictError, brief
 from replidict.messages import client_messages as msg
 from replidict.runtime.operating_system import sqlite_uri, sync
 from replidict.storage.atomic_files import new_database, new_file
+from replidict.storage.write_ahead_log import immutable_uri
 
 if TYPE_CHECKING:
     from sqlite_utils import Database
 
+TABLE = "entries"
 COLUMNS = {"key": str, "value": str, "key_is_json": int, "ttl": float, "expires_at_ms": int, "job": str}
-"""The columns of the table `entries`. `key` is not unique, because the keys 1 and "1" have the same text."""
+"""The columns of an export's table. `key` is not unique, because the keys 1 and "1" have the same text."""
+
+
+_DISKCACHE = {"key", "raw", "store_time", "expire_time", "mode", "filename", "value"}
+"""Some columns of diskcache's table."""
+
+_write_json = json.JSONEncoder(allow_nan=False, ensure_ascii=False).encode
+"""Leaves text unescaped, so that `LIKE` finds it."""
 
 
 def _database(connection: sqlite3.Connection) -> Database:
-    load_sqlite_utils()
-    from sqlite_utils import Database
-
+    """Raises `ReplidictError` if sqlite-utils can't be imported."""
+    try:
+        from sqlite_utils import Database
+    except Exception as error:
+        raise ReplidictError(
+            f"can't load sqlite-utils, which reads and writes tables: {type(error).__name__}: {error}. It imports "
+            "pandas and NumPy if they are installed, so check those, too"
+        ) from error
     return Database(connection, execute_plugins=False)
+
+
+# -- import -----------------------------------------------------------------------------------------------------------
+
+
+def is_database(path: Path) -> bool:
+    """Whether this is a file of SQLite. Reads nothing from a pipe."""
+    return path.is_file() and _header_of(path).startswith(SQLITE)
+
+
+def _header_of(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(100)
 
 
 def _existing(what: str, name: str, present: list[str]) -> str:
@@ -36,15 +69,44 @@ def _existing(what: str, name: str, present: list[str]) -> str:
     return found
 
 
+def _columns_of(db: Database, table: str) -> list[str]:
+    # Unlike `Table.columns`, this includes generated columns.
+    return [column["name"] for column in db.query("SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1", [table])]
+
+
+def _refuse_pickles(db: Database, table: str) -> None:
+    """Raise `InvalidFile` if this is the table of a diskcache, a shelve or a sqlitedict."""
+    columns = _columns_of(db, table)
+    if _DISKCACHE.issubset(columns):
+        raise InvalidFile(f"this is a diskcache, {COPY_STORE}")
+    if columns == ["key", "value"]:
+        for row in db[table].rows_where(limit=1):
+            if isinstance(row["value"], bytes) and row["value"].startswith(PICKLES) and row["value"].endswith(b"."):
+                raise InvalidFile(f"this is a shelve or a sqlitedict, {COPY_STORE}")
+
+
 class SourceTable:
     """A table or a view that is being imported."""
 
-    def __init__(self, db: Database, name: str, key: str) -> None:
-        """`key` is the column with the keys. Raises `InvalidFile` or `sqlite3.Error`."""
-        name = _existing("table", name, [*db.table_names(), *db.view_names()])
-        # Unlike `Table.columns`, this includes generated columns.
-        columns = db.query("SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1", [name])
-        self._key = _existing("column", key, [column["name"] for column in columns])
+    def __init__(self, db: Database, name: str | None, key: str | None) -> None:
+        """`key` is the column with the keys. An export needs neither that nor `name`. Raises `InvalidFile` or
+        `sqlite3.Error`."""
+        tables = [*db.table_names(), *db.view_names()]
+        if name is None and set(_columns_of(db, TABLE)).issuperset(COLUMNS):
+            name = TABLE
+        if name is None:
+            for table in db.table_names():
+                _refuse_pickles(db, table)
+            listed = ", ".join(map(brief, tables)) or "none"
+            raise InvalidFile(f"this is an SQLite database: pass --table NAME and --key COLUMN. Its tables: {listed}")
+        name = _existing("table", name, tables)
+        _refuse_pickles(db, name)
+        columns = _columns_of(db, name)
+        has_exported_columns = set(columns).issuperset(COLUMNS)
+        if key is None and not has_exported_columns:
+            raise InvalidFile(f"--table needs --key COLUMN: name the column of {brief(name)} that has the keys")
+        self._key = _existing("column", key or "key", columns)
+        self._is_export = has_exported_columns and self._key == "key"
         self._table = db[name]
         self._count = self._table.count
         self._read = 0
@@ -54,25 +116,75 @@ class SourceTable:
         return self._read / max(self._count, 1)
 
     def entries(self, *, text_keys: bool) -> Iterator[FileEntry]:
-        """Yield an entry for each row. With `text_keys`, an integer key becomes a string. Raises `InvalidFile`."""
+        """Yield an entry for each row. With `text_keys`, an integer key becomes a string, except in an export. Raises
+        `InvalidFile`."""
         with _as_invalid():
             for row in self._table.rows:
                 self._read += 1
-                key = row.pop(self._key)
-                if key is None or (isinstance(key, str) and not key.strip()):
-                    raise InvalidFile(f"row {self._read:,}: the key is missing: the column {brief(self._key)} is empty")
-                yield FileEntry(None, str(key) if text_keys and isinstance(key, int) else key, row)
+                try:
+                    entry = _exported_entry(row) if self._is_export else self._entry_of(row, text_keys)
+                except ValueError as error:
+                    raise InvalidFile(f"row {self._read:,}: {error}") from error
+                yield entry
+
+    def _entry_of(self, row: dict[str, Any], text_keys: bool) -> FileEntry:
+        key = row.pop(self._key)
+        if key is None or (isinstance(key, str) and not key.strip()):
+            raise ValueError(f"the key is missing: the column {brief(self._key)} is empty")
+        return FileEntry(None, str(key) if text_keys and isinstance(key, int) else key, row)
+
+
+def _exported_entry(row: dict[str, Any]) -> FileEntry:
+    """The reverse of `_row_of`. Raises `ValueError` if somebody has made the row invalid."""
+    fields = {name: row[name] for name in COLUMNS if name != "key_is_json" and row[name] is not None}
+    for name in ["key", "value", "job"] if row["key_is_json"] else ["value", "job"]:
+        if name in fields:
+            try:
+                fields[name] = from_line(str(fields[name]))
+            except ValueError as error:
+                raise ValueError(f"its {name} {brief(fields[name])} is not valid JSON: {error}") from error
+    return entry_of(fields, None)
 
 
 @contextmanager
-def open_table(path: str, name: str, key: str) -> Iterator[SourceTable]:
-    """Open a table without changing its database. Raises `InvalidFile`."""
-    with _as_invalid():
-        connection = sqlite3.connect(f"{sqlite_uri(Path(path))}?mode=ro", uri=True)
-    with closing(connection):
+def open_table(path: Path, name: str | None, key: str | None) -> Iterator[SourceTable]:
+    """Open a table without changing its database or its folder. Raises `InvalidFile`."""
+    with _uri_for_reading(path.resolve()) as uri:
         with _as_invalid():
-            table = SourceTable(_database(connection), name, key)
-        yield table
+            connection = sqlite3.connect(uri, uri=True)
+        with closing(connection):
+            with _as_invalid():
+                table = SourceTable(_database(connection), name, key)
+            yield table
+
+
+@contextmanager
+def _uri_for_reading(path: Path) -> Iterator[str]:
+    """Yield a URI with which SQLite reads a database, and creates no file beside it.
+
+    In WAL mode, even a reader creates the files `-wal` and `-shm`, unless a running or killed program has left them. So
+    a database that lacks them is read without locks, and is refused if a program has changed it meanwhile.
+    """
+    log = Path(f"{path}-wal")
+    is_in_wal_mode = _header_of(path)[18:19] == b"\x02"
+    if not is_in_wal_mode or (log.exists() and Path(f"{path}-shm").exists()):
+        yield f"{sqlite_uri(path)}?mode=ro"
+        return
+    before = _versions_of(path, log)
+    if log.exists():  # `immutable` would ignore the writes that are only in the log
+        with TemporaryDirectory() as folder:
+            shutil.copyfile(path, Path(folder, "copy"))
+            shutil.copyfile(log, Path(folder, "copy-wal"))
+            yield sqlite_uri(Path(folder, "copy"))
+    else:
+        yield immutable_uri(path)
+    if _versions_of(path, log) != before:
+        raise InvalidFile("a program has changed it while it was being read: import it again")
+
+
+def _versions_of(*paths: Path) -> list[tuple[int, int]]:
+    """Return the size and the time of the last change of each file that exists."""
+    return [(path.stat().st_size, path.stat().st_mtime_ns) for path in paths if path.exists()]
 
 
 @contextmanager
@@ -83,12 +195,15 @@ def _as_invalid() -> Iterator[None]:
         raise InvalidFile(f"SQLite can't read it: {error}") from error
 
 
+# -- export -----------------------------------------------------------------------------------------------------------
+
+
 def write_table(path: Path, entries: Iterable[msg.EncodedEntry]) -> int:
     """Create a database with the table `entries`, and return the number of its rows. The file appears only when it is
     complete. Raises `FileExistsError`, another `OSError`, or `sqlite3.Error`."""
     with new_file(path) as (temporary, _):
         with new_database(temporary) as connection:
-            table = _database(connection).create_table("entries", COLUMNS, not_null=["key", "value"])
+            table = _database(connection).create_table(TABLE, COLUMNS, not_null=["key", "value"])
             # A batch is held in memory, and each of its values may have several megabytes.
             table.insert_all(map(_row_of, entries), batch_size=20)
             table.create_index(["key"])
@@ -103,10 +218,10 @@ def _row_of(entry: msg.EncodedEntry) -> dict[str, Any]:
     is_text = isinstance(key, str)
     job = fields.get("job")
     return {
-        "key": key if is_text else write_json(key),
-        "value": write_json(fields["value"]),
+        "key": key if is_text else _write_json(key),
+        "value": _write_json(fields["value"]),
         "key_is_json": not is_text,
         "ttl": fields.get("ttl"),
         "expires_at_ms": fields.get("expires_at_ms"),
-        "job": job and write_json(job),
+        "job": job and _write_json(job),
     }

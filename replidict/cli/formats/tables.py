@@ -1,25 +1,12 @@
-"""What CSV files and SQLite tables have in common: sqlite-utils reads them, and one of their columns has the keys."""
+"""What CSV files and SQLite tables have in common: one of their columns has the keys."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from difflib import get_close_matches
-from importlib import import_module
 
 from replidict.cli.formats.source import InvalidFile
-from replidict.errors import ReplidictError, brief
-
-
-def load_sqlite_utils() -> None:
-    """Import sqlite-utils. Only tables need it, and it also imports pandas and NumPy if they are installed. Raises
-    `ReplidictError` if one of these is broken."""
-    try:
-        import_module("sqlite_utils")
-    except Exception as error:
-        raise ReplidictError(
-            f"can't load sqlite-utils, which reads and writes tables: {type(error).__name__}: {error}. It imports "
-            "pandas and NumPy if they are installed, so check those, too"
-        ) from error
+from replidict.errors import brief
 
 
 def name_among(present: Collection[str], name: str) -> str | None:
