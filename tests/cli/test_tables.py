@@ -151,13 +151,23 @@ def test_a_second_header_is_refused(data, line):
 
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
-def test_lines_are_counted_across_chunks(ending):
+def test_lines_are_counted_across_chunks(ending, monkeypatch):
     """Whichever byte a chunk ends with."""
-    for padding in range(64):
-        data = ("sku,a" + " " * padding + ending + f"{'k' * 60},{ending}" * 1100).encode()
+    data = ending.join(["sku,a", *["k,é"] * 5, ""]).encode()
+    for size in range(4, 20):
+        monkeypatch.setattr("replidict.cli.formats.source.CHUNK", size)
         for last, why in [(b"k", "this row has 1 cell"), (b"k,\xe9", ".* is not UTF-8")]:
-            with pytest.raises(InvalidFile, match=f"line 1,102: {why}"):
+            with pytest.raises(InvalidFile, match=f"line 7: {why}"):
                 read(data + last)
+
+
+def test_what_is_left_out_or_doubtful_gets_a_hint():
+    """Once for each cause."""
+    hints = []
+    rows = read_csv(["Prices\n,sku,price\n0,tea,3\n1,sku,4\n2,Total,7\n"], 1 << 20, "sku", hints.append)
+    assert [entry.key for entry in rows] == ["tea", "sku", "Total"]
+    for hint, part in zip(hints, ["header is on line 2", "row numbers", "line 4 may be", "line 5 may be"], strict=True):
+        assert part in hint
 
 
 def test_a_space_within_a_name_says_nothing_of_the_cells():

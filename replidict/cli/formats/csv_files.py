@@ -16,7 +16,7 @@ with which a row has that name, unless Excel's line `sep=` names it. These are t
 | Has the name again, and another of the header's names          | `price,sku`       | refused as a second header |
 | Has the name again and no number, although the header has one  | `sku,name`        | refused as a second header |
 | Has the name in another column and no number, as the first row | `name,sku`        | refused as a second header |
-| Any other. If its key is the name, the user gets a hint.       | `sku,3`           | data                       |
+| Any other. A key that is the name, or `Total`, gets a hint.    | `sku,3`           | data                       |
 
 A second header means that the first was a title or a preamble, or that the file has two tables. Only its author knows.
 
@@ -261,6 +261,7 @@ def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: Callable[[str],
     names = header.cells[: len(_names_in(header))]
     unnamed = [index for index, name in enumerate(names) if not name]
     is_padded = _has_spaces(header, f" {header.separator}")
+    doubtful_keys = {key.casefold(), "total", "totals", "grand total", "sum"}
     width = 0
     for row in rows:
         cells = row.cells
@@ -282,8 +283,8 @@ def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: Callable[[str],
         values.pop("", None)
         if not values[key].strip():
             raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", row.line)
-        if values[key].casefold() == key.casefold():
-            hint(f"line {row.line:,} is imported as a row, although its key is the name of the column")
+        if values[key].casefold() in doubtful_keys:
+            hint(f"line {row.line:,} may be a header or a sum, but is imported under the key {brief(values[key])}")
         yield FileEntry(row.line, values.pop(key), values)
 
 
