@@ -34,15 +34,14 @@ from replidict.aio.watch import Watch
 from replidict.api.archive import Past
 from replidict.api.core import ABSENT, D, K, T, Unpicklable, V, warn_of_attribute
 from replidict.api.internals import core_of
-from replidict.api.leases import BaseLease, request_lease
-from replidict.api.locks import Held, lock_spec, permit_spec
+from replidict.api.leases import BaseLease, modifiers_of, request_lease
+from replidict.api.locks import Held, fence_of, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, all_counts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Commit, Transaction
 from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
-from replidict.api.write_options import fence_of, modifiers_of
 from replidict.calls import quotas, tokens
 from replidict.calls.answers import asking
 from replidict.calls.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options

@@ -6,11 +6,14 @@ import threading
 from typing import Any, Self
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.errors import NotCommitted, raise_copy, waits_for_itself
+from replidict.calls.arguments import ttl_of
+from replidict.calls.operations import PLAIN, Modifiers
+from replidict.errors import NotCommitted, brief, raise_copy, waits_for_itself
 from replidict.local_copy.calls import local_cause, rounded
-from replidict.local_copy.leases import HeldLease
+from replidict.local_copy.leases import HeldLease, milliseconds
 from replidict.local_copy.proposals import result_of
 from replidict.local_copy.waiting import Pending, Steps, Waiter, run
+from replidict.options import Seconds
 from replidict.runtime.threads import in_node_thread
 
 
@@ -139,3 +142,24 @@ def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease
         copy.leases.revoke(held, "nobody waited for it")
         raise
     return held
+
+
+def modifiers_of(
+    ttl: Seconds | None, lease: BaseLease | None, fence: tuple[str, int] | None = None, keep_ttl: bool = False
+) -> Modifiers:
+    """Return the options of a write as `Modifiers`. `fence` is the result of `fence_of`. Raises `ValueError` if `ttl`
+    or `lease` is invalid, or is given together with `keep_ttl`."""
+    if keep_ttl is not False:
+        if keep_ttl is not True:
+            raise ValueError(f"keep_ttl={brief(keep_ttl)}: must be True or False")
+        if ttl is not None or lease is not None:
+            raise ValueError("keep_ttl=True keeps the key's deadline and lease: leave out ttl= and lease=")
+        return Modifiers(fence=fence, keep_ttl=True)
+    if ttl is None and lease is None and fence is None:
+        return PLAIN
+    if lease is not None:
+        if not isinstance(lease, BaseLease):
+            missing = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
+            raise ValueError(f"lease={brief(lease)}: must be the result of lease(){missing}")
+        lease._leases.revoke_if_lost(lease._held)
+    return Modifiers(None if ttl is None else milliseconds(ttl_of(ttl)), None if lease is None else lease.id, fence)

@@ -174,6 +174,25 @@ def is_held(held: Held | None) -> bool:
     return True
 
 
+def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | None:
+    """Return the name and token of the lock `fence`, or None if `fence` is None. `core` belongs to the dict that is
+    written to. Raises `ValueError` if `fence` is not a `Held`, or belongs to another dict."""
+    if fence is None:
+        return None
+    if not isinstance(fence, Held):
+        raise ValueError(f"fence={brief(fence)}: must be a lock that is held: `with d.lock(...) as held`")
+    if (copy := fence._copy) is not core.copy:
+        if not core.copy.status().cluster_id:  # a connected process that has not reached its cluster yet
+            core.await_loaded()
+        theirs = copy.status()
+        ours = core.copy.status()
+        # All dicts without a network have the same cluster id.
+        if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
+            raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")
+    copy.leases.revoke_if_lost(fence._request.lease)
+    return fence.name, fence.token
+
+
 def renewed_at(held: Held) -> float:
     """Return when the last acknowledged renewal of a lock was sent, by this machine's clock."""
     return held._request.lease.counts_from

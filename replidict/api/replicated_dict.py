@@ -18,8 +18,8 @@ from typing_extensions import override
 from replidict.api.archive import Past, revert
 from replidict.api.core import ABSENT, D, DictCore, K, Runner, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
-from replidict.api.leases import BaseLease, Lease, request_lease
-from replidict.api.locks import Held, Lock, Semaphore, lock_spec, permit_spec
+from replidict.api.leases import BaseLease, Lease, modifiers_of, request_lease
+from replidict.api.locks import Held, Lock, Semaphore, fence_of, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
 from replidict.api.scheduling.listing import page_without_records, without_records
@@ -28,7 +28,6 @@ from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Transaction, check_page
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
-from replidict.api.write_options import fence_of, modifiers_of
 from replidict.calls import quotas, tokens
 from replidict.calls.arguments import (
     HAND_OVER,

@@ -23,10 +23,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
-from replidict.api.leases import BaseLease
+from replidict.api.leases import BaseLease, modifiers_of
 from replidict.api.scheduling.listing import page_without_records, without_records
 from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
-from replidict.api.write_options import modifiers_of
 from replidict.calls.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
 from replidict.calls.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
 from replidict.calls.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
