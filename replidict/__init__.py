@@ -9,6 +9,7 @@ from replidict.api import pickles as _pickles
 from replidict.api.archive import Archive, Past, Version
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
+from replidict.api.listener import Listener
 from replidict.api.locks import Held, Lock, Semaphore
 from replidict.api.queues import Job, JobCounts, JobInfo, Queue
 from replidict.api.registrations import Registration
@@ -73,6 +74,7 @@ __all__ = [
     "Leadership",
     "Lease",
     "LeaseLost",
+    "Listener",
     "Lock",
     "LockInfo",
     "LockLost",

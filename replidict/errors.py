@@ -53,6 +53,8 @@ class TransactionConflict(NotCommitted):
 
     Run the transaction again, or use `ReplicatedDict.transact`, which does that.
 
+    `edit` raises it for the same reason, and so does a write after a read without a leader (see `wait_ready`).
+
     Attributes:
         keys: The keys that the transaction had read and that have changed since. Empty if the transaction counted or
             iterated over the keys, and conflicts only with changes to keys that it did not read.
@@ -227,14 +229,14 @@ class AccessDenied(SecurityError, NotCommitted):
 class LostChangeWarning(UserWarning):
     """The program has changed a value that it had read, without storing it. Reads return copies, so the change is lost.
 
-    Assign the changed value to its key, or change it in a transaction with `writeback=True`.
+    Change the value with `ReplicatedDict.edit` or, in a transaction, pass `writeback=True`.
 
-    A statement like `d[key] += 1` gets this warning if it overwrites another writer's change. Use `increment` or
-    `transact` instead.
+    A statement like `d[key] += 1` gets this warning if it overwrites another writer's change. Use `increment`, `edit`
+    or `transact` instead.
 
-    This is an aid, and may miss cases. It looks at statements such as `d[key][name] = value` and
-    `d[key].append(item)`, and at the values that a transaction has read. So that it costs a running service nothing, it
-    checks only a dict's first 10,000 reads, of which at most 1,000 return a mutable value.
+    This is an aid, and misses many cases. It looks at statements such as `d[key][name] = value` and
+    `d[key].append(item)`, and at the values that a transaction has read. Outside a transaction, it can't see a change
+    through a variable. So that it costs a running service nothing, it checks only a dict's first 100,000 reads.
     """
 
 

@@ -115,6 +115,7 @@ FOR_COROUTINES_TOO = {
     "Job": ["aio.queues", "api.queues"],
     "Leadership": ["aio.leadership", "api.leadership"],
     "Lease": ["aio.leases", "api.leases"],
+    "Listener": ["aio.listener", "api.listener"],
     "Lock": ["aio.locks", "api.locks"],
     "Queue": ["aio.queues", "api.queues"],
     "Registration": ["aio.registrations", "api.registrations"],
@@ -531,6 +532,7 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
         "runtime.logging_thread",
         "aio.leadership",
         "api.leadership",
+        "api.listener",
         "node.sharing.node_process",
         "transport.sockets",
     }

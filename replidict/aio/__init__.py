@@ -3,6 +3,7 @@
 from replidict.aio.async_dict import AsyncDict, attach, connect, open
 from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
+from replidict.aio.listener import Listener
 from replidict.aio.locks import Lock
 from replidict.aio.queues import Following, Job, Queue, Stream
 from replidict.aio.registrations import Registration
@@ -16,6 +17,7 @@ __all__ = [
     "Job",
     "Leadership",
     "Lease",
+    "Listener",
     "Lock",
     "Queue",
     "Registration",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 from collections.abc import (
@@ -26,6 +27,7 @@ from typing_extensions import override
 from replidict.aio.calls import Taking, in_thread
 from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
+from replidict.aio.listener import Listener
 from replidict.aio.locks import Lock
 from replidict.aio.queues import Queue, Stream
 from replidict.aio.registrations import Registration
@@ -33,6 +35,7 @@ from replidict.aio.waiting import Driver
 from replidict.aio.watch import Watch
 from replidict.api.archive import Past
 from replidict.api.core import ABSENT, D, K, T, Unpicklable, V, warn_of_attribute
+from replidict.api.edit import Edit
 from replidict.api.internals import core_of
 from replidict.api.leases import BaseLease, modifiers_of, request_lease
 from replidict.api.locks import Held, fence_of, lock_spec, permit_spec
@@ -41,7 +44,7 @@ from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Commit, Transaction
 from replidict.api.views import Values, Versioned
-from replidict.api.watch import ANY
+from replidict.api.watch import ANY, Event
 from replidict.calls import quotas, tokens
 from replidict.calls.answers import asking
 from replidict.calls.arguments import check_has_run, check_plain, check_runs, check_takes, ttl_of, warn_of_options
@@ -83,7 +86,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     call is cancelled, the thread finishes before `CancelledError` is raised. A cancelled `open` closes the dict again,
     and a cancelled `revert` stops after its current write.
 
-    Watches, leases and `run_as_leader` candidates belong to the loop that created them.
+    Watches, listeners, leases and `run_as_leader` candidates belong to the loop that created them.
     """
 
     _instead = "open the directory there as well, with share=True in both, or send snapshot(), a plain dict"
@@ -438,6 +441,22 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         return await self._driver.run(self._core.operations.expire, key, ttl, self._core.seconds(timeout))
 
+    @asynccontextmanager
+    async def edit(self, key: K, default: V = ABSENT, *, timeout: Seconds | None = None) -> AsyncIterator[V]:
+        """Change a value in place. See `ReplicatedDict.edit` for arguments and errors.
+
+        If the task is cancelled in the block, nothing is stored. If it is cancelled later, the value may still be.
+
+        Example:
+            >>> async with a.edit("cart/7", default=[]) as cart:
+            ...     cart.append("tea")
+            >>> a["cart/7"]
+            ['tea']
+        """
+        with Edit(self._core, key, self._core.seconds(timeout), asyncio.current_task()) as edit:
+            yield await self._driver.run(edit.begin, default)
+            await self._driver.run(edit.store)
+
     async def increment(
         self,
         key: K,
@@ -499,7 +518,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         Cancelling the call does not cancel the write.
         """
         value = await self._driver.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
-        check_read(self._core.keyspace.warned, key, value)
+        check_read(self._core.keyspace, self._core.codec, key, value)
         return value
 
     async def clear(self, *, timeout: Seconds | None = None) -> None:
@@ -547,6 +566,38 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(self._core.operations.delete_many, keys, self._core.seconds(timeout))
 
     # -- watching -----------------------------------------------------------------------------------------------------
+
+    def on_change(
+        self,
+        callback: Callable[[Event[K, V]], object],
+        key: K = ANY,
+        *,
+        prefix: str | None = None,
+        snapshot: bool = False,
+    ) -> Taking[Listener]:
+        """Call or await a function for each changed key, in a task. See `ReplicatedDict.on_change`.
+
+        Await the result to get the `Listener`, or use it with `async with`. The listener also ends with its event loop.
+
+        Example:
+            >>> import asyncio
+            >>> events = asyncio.Queue()
+            >>> async with a.on_change(events.put, prefix="flags/"):
+            ...     await a.update({"flags/dark": True})
+            ...     await events.get()
+            Event(kind='set', key='flags/dark', value=True, previous=None, revision=1)
+        """
+        check_runs(callback, "on_change")
+        check_takes(callback, "on_change", "event")
+        core = self._core
+        if core.copy.is_readable:
+            warn_of_pattern(core.keyspace, key, prefix, "on_change(callback, ")
+
+        async def listen() -> Listener:
+            watch = Watch[K, V](self._driver, key, prefix, after=None, snapshot=True, resync=True)
+            return await Listener(core, watch, callback)._start(snapshot)
+
+        return Taking("on_change", listen)
 
     def watch(
         self,

@@ -94,8 +94,8 @@ Taken = TypeVar("Taken", bound=AbstractAsyncContextManager[Any])
 
 
 class Taking(Coroutine[Any, Any, Taken]):
-    """A request for a lease or a job. Both `await` and `async with` send the request and return the lease or job. At
-    the end of the block, `async with` also revokes the lease or finishes the job. The request is a coroutine, so
+    """A request for a lease, a job or the like. Both `await` and `async with` send the request and return its result.
+    At the end of the block, `async with` also revokes the lease or finishes the job. The request is a coroutine, so
     `asyncio.create_task` accepts it, too."""
 
     def __init__(self, method: str, take: Callable[[], Coroutine[Any, Any, Taken]]) -> None:

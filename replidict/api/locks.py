@@ -339,8 +339,8 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
     return True, timeout
 
 
-def not_obtained(waiter: Waiter, name: str, seconds: float) -> Steps[LockTimeout]:
-    """Return the error for a `with` block whose lock was not acquired in time."""
+def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acquire") -> Steps[LockTimeout]:
+    """Return the error for a `with` block whose lock was not acquired in time. `method` can be given more time."""
     copy = waiter.copy
     tickets = []
     with suppress(ReplidictError):
@@ -350,7 +350,7 @@ def not_obtained(waiter: Waiter, name: str, seconds: float) -> Steps[LockTimeout
     mine = copy.locks.holder
     held = "; ".join(f"{t.holder}{' (this process)' * (t.holder == mine)} {t.info}".strip() for t in tickets)
     if held:
-        why = f"it is held by {held}. Try again, or wait longer with acquire(timeout=...)"
+        why = f"it is held by {held}. Try again, or wait longer with {method}(timeout=...)"
     else:
         why = why_unanswered(copy, seconds)
     return LockTimeout(f"the lock {name!r} was not obtained within {rounded(seconds)} s: {why}")

@@ -17,8 +17,10 @@ from typing_extensions import override
 
 from replidict.api.archive import Past, revert
 from replidict.api.core import ABSENT, D, DictCore, K, Runner, T, V, warn_of_attribute
+from replidict.api.edit import Edit
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, modifiers_of, request_lease
+from replidict.api.listener import USE_AIO, Listener
 from replidict.api.locks import Held, Lock, Semaphore, fence_of, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
@@ -27,7 +29,7 @@ from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Transaction, check_page
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
-from replidict.api.watch import ANY, Watch
+from replidict.api.watch import ANY, Event, Watch
 from replidict.calls import quotas, tokens
 from replidict.calls.arguments import (
     HAND_OVER,
@@ -38,6 +40,7 @@ from replidict.calls.arguments import (
     check_takes,
     credentials_of,
     discover_of,
+    explaining_writeback,
     founders_of,
     listening_at,
     member_to_join,
@@ -180,6 +183,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     _locked = staticmethod(locked)
 
+    @explaining_writeback
     def __init__(
         self,
         path: str | os.PathLike[str],
@@ -377,7 +381,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Decode a value with errors that name the key. The first reads come here to be checked for lost changes."""
         value = self._decode(key, data)
         if self._warned.reads_to_check > 0:
-            check_read(self._warned, key, value)
+            check_read(self._core.keyspace, self._core.codec, key, value)
         elif self._decode_quickly is not self._core.codec.decode_quickly:
             self._decode_quickly = self._core.codec.decode_quickly
         return value
@@ -502,7 +506,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
         except Exception:  # noqa: BLE001 -- the next line tries again
             pass
-        if self._warned.reads_to_check > 0 and type(self).set is ReplicatedDict.set:  # a subclass expects its own `set`
+        # A subclass expects its own `set`. After an unconfirmed read, `set` makes a stricter check.
+        is_plain = type(self).set is ReplicatedDict.set and self._core.copy.unconfirmed_reads is None
+        if self._warned.reads_to_check > 0 and is_plain:
             note_update(self._warned, sys._getframe().f_back, key, item.revision)
         return self._decode_slowly(key, item.value)  # type: ignore[no-any-return]
 
@@ -836,6 +842,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             LockLost: The lock given as `fence` is no longer held; nothing was changed.
             LeaseLost: The lease has ended; nothing was changed.
             DictFull: The write would take the dict past its size limit; nothing was changed.
+            TransactionConflict: The program has read the key while the node had no leader, and missed a newer value
+                (see `wait_ready`); nothing was changed.
             NotCommitted: The write was not applied and never will be; it is safe to try again.
             OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; to find out,
                 read the value with `linearizable=True` from this dict, before you close it.
@@ -1077,6 +1085,43 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             self._core.operations.set_if, key, value, revision, modifiers, self._core.seconds(timeout)
         )
 
+    @contextmanager
+    def edit(self, key: K, default: V = ABSENT, *, timeout: Seconds | None = None) -> Iterator[V]:
+        """Change a value in place. If it has changed, it is stored at the end of the block, with its ttl and lease.
+
+        The edits of a key take turns across the cluster, so the block runs once, and gets the latest value. Keep it
+        short, because other edits of the key wait for it. If it raises an error, nothing is stored. Assigning to the
+        block's variable stores nothing either: write `items[:] = ...` instead of `items = ...`.
+
+        Args:
+            key: The key, as for `set`.
+            default: If the key is absent, the block gets a copy of this, which is stored only if it is changed.
+            timeout: Seconds to wait for the turn, and again for the write. None means the dict's timeout.
+
+        Returns:
+            A context manager for the value.
+
+        Raises:
+            KeyError: The key is absent, and there is no `default`.
+            TypeError: The value can't be changed in place. Use `increment` or `transact`.
+            LockTimeout: The turn did not come in time, so the block has not run.
+            TransactionConflict: During the block, the key has expired or was written without `edit`. Or this process
+                was out of reach for two seconds, and another edit got the turn. Nothing was written.
+            ReplidictError: The call is inside another edit or a transaction.
+            DecodingError: This machine can't decode the value.
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> with d.edit("cart/7", default=[]) as cart:
+            ...     cart.append("tea")
+            >>> d["cart/7"]
+            ['tea']
+        """
+        core = self._core
+        with Edit(core, key, core.seconds(timeout)) as edit:
+            yield core.run(edit.begin, default)
+            core.run(edit.store)
+
     def increment(
         self,
         key: K,
@@ -1218,8 +1263,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
         Returns:
-            A copy of the stored value. Changing it does not change the dict: `d.setdefault("k", []).append(1)` stores
-            an empty list, and gets a `LostChangeWarning`.
+            A copy of the stored value. Changing it does not change the dict: for that, use `edit` with a `default`.
 
         Raises:
             DecodingError: This machine can't decode the value.
@@ -1230,7 +1274,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (10, 10)
         """
         value = self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
-        check_read(self._warned, key, value)
+        check_read(self._core.keyspace, self._core.codec, key, value)
         return value
 
     @override
@@ -1344,7 +1388,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if self._warned.updates and (revision := revision_read(self._warned, sys._getframe().f_back, key)) is not None:
             if ReplicatedDict.replace(self, key, value, revision=revision):  # a subclass may have its own `replace`
                 return
-            warn_of_lost_update(key)
+            warn_of_lost_update(self._core.keyspace, self._core.codec, key)
         self.set(key, value)
 
     @override
@@ -1551,6 +1595,54 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 waiter.run(tries.again(keys, body))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
+
+    def on_change(
+        self,
+        callback: Callable[[Event[K, V]], object],
+        key: K = ANY,
+        *,
+        prefix: str | None = None,
+        snapshot: bool = False,
+    ) -> Listener:
+        """Call a function with an `Event` for each changed key, whichever node has changed it.
+
+        The calls are made in order, in a thread of their own, and may use the dict. An error of the function, or a
+        value that can't be decoded, is logged, and the calls go on. If `previous` can't be decoded, it is None.
+
+        A function that falls behind the node's history gets one event for each key that differs from what it was last
+        told, with the kind "delete" for those that are gone. For that, the listener keeps the watched values in memory,
+        even if `copy=` leaves them out.
+
+        The calls end when the listener or the dict is closed, or the node stops. A forked child gets none.
+
+        Args:
+            callback: The function.
+            key: The key to listen to; by default all keys.
+            prefix: The prefix of the str keys to listen to, or None for all keys.
+            snapshot: Begin with a "set" event for each key that exists. `on_change` doesn't wait for those calls.
+
+        Returns:
+            A `Listener`, with `close`. It goes on even if you don't keep it.
+
+        Raises:
+            TypeError: `callback` does not accept one argument, or is a coroutine function or a generator function.
+            ValueError, EncodingError, ClosedError, StorageError: As for `watch`.
+
+        Example:
+            >>> from queue import SimpleQueue
+            >>> events = SimpleQueue()
+            >>> with d.on_change(events.put, prefix="flags/"):
+            ...     d["flags/dark"] = True
+            ...     events.get(timeout=10)
+            Event(kind='set', key='flags/dark', value=True, previous=None, revision=1)
+        """
+        check_plain(callback, "on_change", USE_AIO)
+        check_takes(callback, "on_change", "event")
+        core = self._core
+        core.await_loaded()
+        warn_of_pattern(core.keyspace, key, prefix, "on_change(callback, ")
+        watch = Watch(core, key, prefix, after=None, snapshot=True, resync=True)
+        return Listener(core, watch, callback, snapshot)
 
     def watch(
         self,
@@ -2053,6 +2145,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         timeouts after opening, whichever is longer, or when their own timeout ends. They then log a warning, and use
         the data that the node has, which may be old or empty. So check the result of this call if the program needs
         current data. A new node that is connected to a majority waits three times as long for its first leader.
+
+        Until a leader has confirmed that data, `set`, `update`, `delete` and `clear` raise `TransactionConflict` rather
+        than destroy a newer value of a key that the program has read. Listing or counting keys reads all of them.
+        Other writes, those of adapters, and those of a dict from `connect` are not checked.
 
         A plain read raises `ReadTimeout` instead if the node has a leader but has never had the cluster's data, or if
         it was killed and may have shown newer data before.

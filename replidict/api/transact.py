@@ -15,7 +15,8 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Self
 
 from replidict.api.core import DictCore
-from replidict.api.transaction import Transaction, TransactionState, conflict, named, running_body
+from replidict.api.edit import is_in_edit
+from replidict.api.transaction import Transaction, TransactionState, conflict, is_in_body, named, running_body
 from replidict.calls.arguments import warn_caller
 from replidict.calls.read_set import Changed
 from replidict.calls.remote_read_set import Answers, Unanswered
@@ -276,9 +277,8 @@ class Attempts:
             self._turns = None
 
     def _own_turns(self) -> Turns | None:
-        """Return the call's locks, or None if it runs without any. A nested call might wait for the outer one."""
-        outer = running_body.get()
-        is_nested = outer is not None and not outer.over and outer.copy is self._copy
+        """Return the call's locks, or None if it runs without any. A nested call might wait for what is around it."""
+        is_nested = is_in_body(self._copy) or is_in_edit(self._copy)
         if is_nested or not self._takes_turns or in_node_thread():
             return None
         if self._turns is None:

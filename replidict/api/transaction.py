@@ -889,10 +889,15 @@ running_body: ContextVar[TransactionState | None] = ContextVar("replidict.runnin
 """The transaction whose body this thread or task is running. A task inherits it, so it may have ended."""
 
 
+def is_in_body(copy: DictCopy) -> bool:
+    """Whether the caller is in the body of a transaction of this dict."""
+    state = running_body.get()
+    return state is not None and not state.over and state.copy is copy
+
+
 def warn_if_in_body(copy: DictCopy, method: str) -> None:
     """Warn the caller of `put` or `append` if it is in the body of a transaction, but has not passed it."""
-    state = running_body.get()
-    if state is not None and not state.over and state.copy is copy:
+    if is_in_body(copy):
         warnings.warn(
             f"{method}() in the body of a transaction takes effect at once, even if the transaction fails, and again "
             f"each time the body runs. To make it part of the transaction t, write {method}(value, t), without await",

@@ -255,6 +255,10 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         read_up_to = self._read_up_to
         return self.cursor.revision if read_up_to is None else read_up_to
 
+    def leave_encoded(self) -> None:
+        """Give the events encoded values."""
+        self._decode = lambda key, data: data
+
     def limit_to(self, wanted: Callable[[Hashable], bool]) -> None:
         """Leave out the changes whose full keys are not wanted. Snapshots are not affected."""
         self.cursor.interest = replace(self._interest, only=wanted)
@@ -480,7 +484,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
         keyspace.warn_if_unreadable(prefix or "")
         return Interest(prefix=prefix), "all keys" if prefix is None else f"keys that begin with {brief(prefix)}"
     if prefix is not None:
-        raise ValueError("watch() takes a key or prefix=, not both")
+        raise ValueError("give a key or prefix=, not both")
     keyspace.full_key(key)  # raises if a sub-dict can't have this key
     encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
     keyspace.check_access(key_touch(encoded, writes=False))

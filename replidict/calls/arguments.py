@@ -10,11 +10,12 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import wraps
 from itertools import chain, islice
 from math import inf
 from pathlib import Path
 from types import CoroutineType, FrameType, GeneratorType
-from typing import Any
+from typing import Any, ParamSpec
 
 from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
 from replidict.fsm.access.rights import outermost
@@ -33,7 +34,7 @@ from replidict.fsm.values.equality import find_key
 from replidict.messages.discovery_messages import ADDRESSES_MAX
 from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.runtime.operating_system import SECONDS_MAX
-from replidict.runtime.paths import warn_of_remote_directory
+from replidict.runtime.paths import MOVE_DATA, warn_of_remote_directory
 from replidict.security import (
     TLS,
     Secret,
@@ -69,6 +70,24 @@ def check_kinds(options: object, codec: object, tls: object, share: object) -> N
         raise ValueError(f"tls={brief(tls)}: must be a TLS(cert=, key=, ca=)")
     if not isinstance(share, bool):
         raise ValueError(f"share={brief(share)}: must be True or False")
+
+
+_Parameters = ParamSpec("_Parameters")
+
+
+def explaining_writeback(constructor: Callable[_Parameters, None]) -> Callable[_Parameters, None]:
+    """Make a constructor say what to use instead of the `writeback=` of `shelve.open`."""
+
+    @wraps(constructor)
+    def checked(*arguments: _Parameters.args, **named: _Parameters.kwargs) -> None:
+        if "writeback" in named:
+            raise TypeError(
+                "ReplicatedDict() has no writeback=, and its reads return copies: to change a value in place, write "
+                "`with d.edit(key) as value:`"
+            )
+        constructor(*arguments, **named)
+
+    return checked
 
 
 def listening_at(listen: str | None, address: str | None) -> str | None:
@@ -160,7 +179,8 @@ def warn_of_address(path: object, address: str | None) -> None:
         )
     elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         warn_caller(
-            "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses)"
+            "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses). "
+            + MOVE_DATA
         )
     else:
         warn_of_remote_directory(path)
@@ -465,10 +485,8 @@ class Warned(set[object]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.reads_to_check = 10_000
+        self.reads_to_check = 100_000
         """How many more reads are checked for lost changes (see `lost_changes`)."""
-        self.copies_to_check = 1_000
-        """How many of those may return a mutable value."""
         self.changing_statements: dict[object, str] = {}
         """The statements that have lost a change, each with its first key."""
         self.updates: dict[object, tuple[object, int]] = {}

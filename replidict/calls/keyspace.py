@@ -7,14 +7,13 @@ If the copy lacks what is to be read, a method gets it from the node: with `ask`
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any, Protocol, Self
 
 from replidict.calls.answers import answer_to, asking, before_write, last_item
-from replidict.calls.arguments import Warned, encoded_key, found_key, is_called_by_program, program_frame
+from replidict.calls.arguments import Warned, encoded_key, found_key, is_called_by_program, program_frame, warn_caller
 from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
@@ -136,10 +135,10 @@ class Keyspace:
 
     def peek(self, key: Hashable) -> bytes | None:
         """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable. For
-        a key that is not copied, the value may be outdated or unknown."""
-        if not self._copy.is_readable:
+        a key that is not copied, the value may be outdated or unknown. This doesn't count as a read of the program."""
+        if not self._copy.is_readable or (self.prefix and not isinstance(key, str)):
             return None
-        if (item := self.map.find(key)) is not None:
+        if (item := self.machine.peek(self.full_key(key))) is not None:
             return item.value
         return None if (query := self.query_for(key)) is None else self._copy.last_read(query.keys[0])
 
@@ -158,8 +157,10 @@ class Keyspace:
             self.warned.once(("unreadable", full_prefix), text)
 
     def lists(self, full_prefix: str) -> bool:
-        """Whether a listing can use the copy. Warns if the token may read none of these keys."""
+        """Begin a listing, and return whether it can use the copy. Warns if the token may read none of these keys."""
         copy = self._copy
+        if (reads := copy.unconfirmed_reads) is not None:
+            reads.note_prefix(full_prefix)
         if copy.prefixes is None:
             return True
         if copy.is_loading and (self._ask is None or copy.copies(full_prefix)):
@@ -422,21 +423,22 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
     keyspace.warned.once(
         ("separator", frame.f_code, frame.f_lineno),
         f"the prefix {brief(prefix)} doesn't end with a separator, so its sub-dict also has the keys under "
-        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}",
+        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}, and move any existing keys there",
     )
 
 
-def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:
-    """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
-    does not watch all keys. There is no warning if the argument matches an existing key."""
+def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object, call: str = "watch(") -> None:
+    """Warn if the key or prefix given to `watch`, `on_change` or `scan` looks like a pattern. Also warn about the key
+    None, which does not mean all keys. There is no warning if the argument matches an existing key. `call` is how the
+    call is written, up to that argument."""
     if isinstance(key, str) and key.endswith(("*", "/")) and _lacks(partial(keyspace.find, key)):
-        text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
-        warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
+        text = f"{call}{brief(key)}) watches only that key: for all keys with this prefix, write {call}prefix="
+        warn_caller(f"{text}{brief(key.rstrip('*'))})")
     elif key is None and not keyspace.prefix and _lacks(partial(keyspace.find, None)):
-        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
+        warn_caller(f"{call}None) watches the key None: for all keys write {call.rstrip(', ')})")
     elif isinstance(prefix, str) and prefix.endswith("*") and _lacks(partial(keyspace.keys, prefix, None, 1)):
         text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
-        warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
+        warn_caller(f"{text} {brief(prefix.rstrip('*'))}")
 
 
 def _lacks(read: Callable[[], object]) -> bool:

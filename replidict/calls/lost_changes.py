@@ -5,7 +5,8 @@ the bytecode that follows it in its caller. Unlike the source, that also exists 
 
 Rules:
 
-1. Only the first reads of a dict are checked, so that a service that has run for a while pays nothing.
+1. Only the first reads of a dict are checked, so that a service that has run for a while pays nothing. The bytecode of
+   each statement is examined once.
 2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
    that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
 3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
@@ -20,9 +21,9 @@ import inspect
 import sys
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from operator import attrgetter
 from types import CodeType, FrameType, MemberDescriptorType
@@ -30,6 +31,8 @@ from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from replidict.calls.arguments import Warned, is_library, warn_caller
+from replidict.calls.keyspace import Keyspace
+from replidict.calls.value_codec import ValueCodec
 from replidict.errors import LostChangeWarning, brief
 
 IMMUTABLE = frozenset(
@@ -47,27 +50,27 @@ MUTATORS = frozenset({
 MUTATORS_WITH_RESULT = frozenset({"pop", "popitem", "popleft", "setdefault"})
 """The methods that change a container, but may be called for their result."""
 
+STATEMENTS_MAX = 10_000
+"""How many statements are remembered. A program may compile any number of them."""
+
 
 def is_checked(warned: Warned, value: object) -> bool:
     """Count a read, and return whether its value is to be checked (rule 1)."""
-    warned.reads_to_check -= 1
-    if type(value) in IMMUTABLE:
+    if warned.reads_to_check <= 0:
         return False
-    warned.copies_to_check -= 1
-    if warned.copies_to_check <= 0:
-        warned.reads_to_check = 0
-    return True
+    warned.reads_to_check -= 1
+    return type(value) not in IMMUTABLE
 
 
-def check_read(warned: Warned, key: object, value: Any) -> None:
+def check_read(keyspace: Keyspace, codec: ValueCodec, key: object, value: Any) -> None:
     """Warn if the statement that is reading this value changes it, as long as the dict's reads are checked."""
-    if warned.reads_to_check > 0 and is_checked(warned, value):
-        warn_if_changed(warned, key, value, "d")
+    if is_checked(keyspace.warned, value):
+        warn_if_changed(keyspace.warned, key, value, partial(_use_edit, keyspace, codec, key))
 
 
 def note_update(warned: Warned, frame: FrameType | None, key: object, revision: int) -> None:
     """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1` (rule 3)."""
-    if frame is not None and _is_augmented(frame.f_code, frame.f_lasti):
+    if frame is not None and _statement_of(frame).is_augmented:
         warned.updates[id(frame), frame.f_lineno] = key, revision
 
 
@@ -81,36 +84,46 @@ def revision_read(warned: Warned, frame: FrameType | None, key: object) -> int |
     return revision if read_key is key else None
 
 
-def warn_of_lost_update(key: object) -> None:
+def warn_of_lost_update(keyspace: Keyspace, codec: ValueCodec, key: object) -> None:
     """Warn of an assignment that is about to overwrite a change that it has not seen (rule 3)."""
     shown = brief(key)
+    mapping = _mapping(keyspace, codec)
     warn_caller(
-        f"another thread or process has changed {shown} since this statement read it, and that change is lost. For a "
-        f"number, write d.increment({shown}). Otherwise make the change in d.transact(function)",
+        f"another thread or process has changed {shown} since this statement read it, and that change is lost. Use "
+        f"{mapping}.increment({shown}) for a number, {mapping}.edit({shown}) for a value that can change in place, and "
+        "transact() for anything else",
         LostChangeWarning,
     )
 
 
-def warn_if_changed(warned: Warned, key: object, value: Any, mapping: Literal["d", "t"]) -> bool:
+def warn_if_changed(warned: Warned, key: object, value: Any, advice: Callable[[], str]) -> bool:
     """Warn if the statement that is reading this value changes it, and return whether it does."""
     frame = _receiver()
-    if frame is None or not _changes(_uses_of_result(frame.f_code, frame.f_lasti), value):
+    if frame is None:
+        return False
+    statement = _statement_of(frame)
+    if statement.is_harmless or not _changes(statement.uses, value):
         return False
     shown = brief(key)
     # A statement in a loop would otherwise give another message for each key.
     if warned.changing_statements.setdefault((frame.f_code, frame.f_lineno), shown) == shown:
-        text = f"this statement changes a copy of the value of {shown}, so the change is lost. {advice(key, mapping)}"
+        text = f"this statement changes a copy of the value of {shown}, so the change is lost. {advice()}"
         warn_caller(text, LostChangeWarning)
     return True
 
 
-def advice(key: object, mapping: Literal["d", "t"]) -> str:
-    """Say what to write instead of changing a copy that was read from a dict or a transaction."""
-    item = f"{mapping}[{brief(key)}]"
-    assign = f"Write `value = {item}`, change the value, and store it with `{item} = value`"
-    if mapping == "t":
-        return f"{assign}, or give the transaction writeback=True"
-    return f"{assign}. If others write this key too, change it in d.transact(function, writeback=True)"
+def _use_edit(keyspace: Keyspace, codec: ValueCodec, key: object) -> str:
+    """Say what to write instead. Assigning the value would remove its ttl, and might overwrite another change."""
+    edit = f"{_mapping(keyspace, codec)}.edit({brief(key)})"
+    return f"Change it inside `with {edit} as value:`, and add default= if the key may be absent"
+
+
+def _mapping(keyspace: Keyspace, codec: ValueCodec) -> str:
+    """Return an expression for a dict or a sub-dict, if the whole dict is called `d`."""
+    if not keyspace.prefix:
+        return "d"
+    kind = "" if codec.converter is None else f", type={codec.converter.name}"
+    return f"d.sub({brief(keyspace.prefix)}{kind})"
 
 
 def _receiver() -> FrameType | None:
@@ -121,7 +134,7 @@ def _receiver() -> FrameType | None:
     assert frame is not None
     frame = frame.f_back  # leave the function that has asked for the check
     while frame is not None and is_library(frame):
-        if _uses_of_result(frame.f_code, frame.f_lasti) != (_Use("return"),):
+        if _statement_of(frame).uses != _RETURN:
             return None
         frame = frame.f_back
     return frame
@@ -135,6 +148,41 @@ class _Use(NamedTuple):
 
     kind: Literal["item", "attribute", "method", "assign", "discard", "return"]
     name: str = ""
+
+
+_RETURN = (_Use("return"),)
+
+
+class _Statement(NamedTuple):
+    """What is known about an instruction that reads a value, whatever that value is."""
+
+    code: CodeType
+    """Keeps the id of the code from being reused."""
+    uses: tuple[_Use, ...]
+    is_harmless: bool
+    is_augmented: bool
+
+
+_statements: dict[tuple[int, int], _Statement] = {}
+"""By the id of the code and the offset of the instruction. Hashing the code itself would be slow."""
+
+
+def _statement_of(frame: FrameType) -> _Statement:
+    """Return what is known about the instruction that a frame is running."""
+    code = frame.f_code
+    offset = frame.f_lasti
+    statement = _statements.get((id(code), offset))
+    if statement is None:
+        if len(_statements) >= STATEMENTS_MAX:
+            _statements.clear()
+        uses = _uses_of_result(code, offset)
+        statement = _Statement(code, uses, not any(map(_may_change, uses)), _is_augmented(code, offset))
+        _statements[id(code), offset] = statement
+    return statement
+
+
+def _may_change(use: _Use) -> bool:
+    return use.kind == "assign" or (use.kind == "method" and use.name in MUTATORS | MUTATORS_WITH_RESULT)
 
 
 def _changes(uses: tuple[_Use, ...], value: Any) -> bool:
@@ -203,7 +251,6 @@ def _instructions(code: CodeType) -> list[dis.Instruction]:
     return [each for each in dis.get_instructions(code) if each.opname not in _IGNORED]
 
 
-@lru_cache(maxsize=1024)
 def _is_augmented(code: CodeType, offset: int) -> bool:
     """Whether the instruction at this offset reads the target of an augmented assignment, which copies it first."""
     instructions = _instructions(code)
@@ -211,7 +258,6 @@ def _is_augmented(code: CodeType, offset: int) -> bool:
     return [(each.opname, each.arg) for each in instructions[running - 2 : running]] == [("COPY", 2)] * 2
 
 
-@lru_cache(maxsize=1024)
 def _uses_of_result(code: CodeType, offset: int) -> tuple[_Use, ...]:
     """Return what is done to the result of the instruction that is running at this offset."""
     instructions = _instructions(code)
@@ -227,6 +273,7 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
     """Follow the value that is on top of the stack before the instruction `start` (rule 2)."""
     depth = 0
     is_calling = False  # whether the arguments for a method of the value are being evaluated
+    method = ""
     for position, each in enumerate(islice(instructions, start, None), start):
         name = _NEWER_NAMES.get((each.opname, each.argrepr), each.opname)
         if name == "SWAP" or each.opcode in dis.hasjrel:
@@ -235,13 +282,17 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
         if is_calling:
             depth += effect
             is_calling = depth > 0
+            if not is_calling and method == "get" and each.argval != 1 and not _has_new_default(instructions, position):
+                return  # the result may be the default, which the program may keep
         elif depth == 0 and name in ("LOAD_ATTR", "LOAD_METHOD"):
             depth = effect
             is_calling = depth > 0  # a method is loaded together with its object
+            method = each.argval
             yield _Use("method" if is_calling else "attribute", each.argval)
-        elif name == "COPY" and each.arg == depth + 1:
-            # `+=` copies its target. So do `:=` and `a = b = ...`, but they don't load an attribute next.
-            if depth or instructions[position + 1].opname == "LOAD_ATTR":
+        elif name == "COPY" and each.argval > depth:
+            # `+=` copies its target, and then its key. So do `:=` and `a = b = ...`, but they load no attribute next.
+            is_target = each.argval == depth + 1
+            if is_target and (depth or instructions[position + 1].opname == "LOAD_ATTR"):
                 yield _Use("assign")
             return
         elif (use := _USES_BY_DEPTH.get((name, depth))) is not None:
@@ -253,3 +304,9 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
             depth += effect
             if depth <= 0:
                 return
+
+
+def _has_new_default(instructions: list[dis.Instruction], call: int) -> bool:
+    """Whether the last argument of the call at this position is an empty list or dict that was made for it."""
+    last = instructions[call - 2 if instructions[call - 1].opname == "PRECALL" else call - 1]
+    return last.opname in ("BUILD_LIST", "BUILD_MAP") and not last.arg

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from decimal import Decimal
+from functools import partial
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -14,6 +15,7 @@ from replidict.calls.arguments import (
     check_no_pairs,
     encoded_value,
     in_commands,
+    is_called_by_program,
     keys_of,
     number_of,
     pairs_of,
@@ -31,8 +33,10 @@ from replidict.errors import (
     LeaseLost,
     NotCommitted,
     OutcomeUnknown,
+    ReadTimeout,
     ReplidictError,
     StorageError,
+    TransactionConflict,
     brief,
 )
 from replidict.fsm import commands as cmd
@@ -42,12 +46,14 @@ from replidict.fsm.outcomes import Item
 from replidict.fsm.transactions import add, number
 from replidict.fsm.values.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.fsm.values.equality import canonical_key, canonical_keys
-from replidict.local_copy.calls import NO_REVISION, NOTHING, Prepared, rounded
+from replidict.local_copy.calls import NO_REVISION, NOTHING, Prepared, rounded, why_unanswered
 from replidict.local_copy.dict_copy import DictCopy
 from replidict.local_copy.leases import milliseconds
-from replidict.local_copy.waiting import Steps, Waiter
+from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
+from replidict.local_copy.waiting import ANSWER_TIME, Steps, Waiter
 from replidict.options import Options, Seconds
 from replidict.runtime.pauses import blame_pause
+from replidict.runtime.threads import in_node_thread
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
 #
@@ -196,6 +202,9 @@ def with_sums(
 # 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
 #    removed with one command. Any other value (with a custom codec or `type=`, every value) is first read and decoded,
 #    and then removed if it is unchanged.
+# 3. A program may have read an old copy, because its node had no leader. If it then overwrites or removes what it has
+#    read with `set`, `update`, `delete` or `clear`, the write first waits until the copy is confirmed. It is refused if
+#    it would destroy a value that the program has not seen. The writes of adapters and of the node's clients never are.
 
 
 K = TypeVar("K", bound=Hashable)
@@ -203,6 +212,8 @@ V = TypeVar("V")
 Keyed: TypeAlias = cmd.Put | cmd.Add | cmd.CompareAndSet | cmd.Replace
 Written = TypeVar("Written", bound=Keyed)
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
+NewValues: TypeAlias = Mapping[bytes, bytes | None]
+"""The encoded keys of a write, each with its encoded value, or with None if the key is removed."""
 
 EXPIRING_BYTES = 32
 """What the ttl and the lease of a write add to a transaction, in bytes."""
@@ -290,14 +301,61 @@ class Operations(Generic[K, V]):
         encoded = self._values.encode_pairs(pairs := list(pairs))
         return encoded, {id(data): value for (_, data), (_, value) in zip(encoded, pairs, strict=True)}
 
-    def _find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
+    def find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
+        """Return the item of an encoded key, for a write that depends on it."""
         return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
+
+    def _guarded(
+        self, waiter: Waiter, values: NewValues | None, write: Callable[[float], Steps[Answer]], seconds: float
+    ) -> Steps[Answer]:
+        """Return `write(seconds)`, after the check of rule 3 if it needs that. `values` is None if it clears all keys.
+        Only a plain function may call this: in a generator, it can't be told who has made the call."""
+        copy = self._copy
+        reads = copy.unconfirmed_reads
+        if reads is None or not copy.is_readable or copy.proposals.has_written or not is_called_by_program():
+            return write(seconds)
+        if values is not None:
+            values = {key: data for key, data in values.items() if reads.include(key)}
+            if not values:
+                return write(seconds)
+
+        def checked() -> Steps[Answer]:
+            deadline = copy.clock() + seconds
+            yield from self._check_seen(waiter, reads.so_far(), values, seconds)
+            return (yield from write(max(deadline - copy.clock(), min(seconds, ANSWER_TIME))))
+
+        return checked()
+
+    def _check_seen(
+        self, waiter: Waiter, reads: UnconfirmedReads, values: NewValues | None, seconds: float
+    ) -> Steps[None]:
+        """Wait until the copy is confirmed. Raises `TransactionConflict` if the write must be refused (rule 3)."""
+        if in_node_thread():
+            return  # the write itself is refused there
+        try:
+            yield from waiter.read_barrier(seconds)
+        except ReadTimeout:
+            why = why_unanswered(self._copy, seconds)
+            raise NotCommitted(f"this write was not sent, so it is not applied and never will be: {why}") from None
+        if values is None:
+            items = yield from self._keyspace.finding_all(waiter, seconds)
+            destroyed = [item for _, item in items.items()]
+        else:
+            items = yield from self._keyspace.finding(waiter, [*values], seconds)
+            present = [(items.get(canonical_key(key)), data) for key, data in values.items()]
+            destroyed = [item for item, data in present if item is not None and item.value != data]
+        if keys := tuple(self._keyspace.decode(item.key) for item in destroyed if reads.has_missed(item)):
+            raise TransactionConflict(
+                f"nothing was written, because {brief(keys[0])} has a newer value than this node showed while it had "
+                "no leader: read it again. To begin with current data, call wait_ready() and check its result",
+                keys,
+            )
 
     def fetch_unknown(self, waiter: Waiter, key: K, seconds: float) -> Steps[Item | None]:
         """Return the item of a key for `put`, if it is not copied and its unknown fields must be kept."""
         if not self._values.keeps_unknown or self._keyspace.query_for(key) is None:
             return None
-        return (yield from self._find(waiter, self._keyspace.encode(key), seconds))
+        return (yield from self.find(waiter, self._keyspace.encode(key), seconds))
 
     def put(self, key: K, value: V, modifiers: Modifiers, present: Item | None = None) -> Prepared:
         """Return a write that stores a value unconditionally. It keeps only the unknown fields that `present` has, or
@@ -314,12 +372,17 @@ class Operations(Generic[K, V]):
         return Prepared(operation, len(encoded) + len(data))
 
     def set(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[Any]:
-        """Store a value. Returns the revision. Unlike the other operations, this encodes its arguments at once."""
-        if not self._values.keeps_unknown:
+        """Store a value. Returns the revision."""
+        if not self._values.keeps_unknown and self._copy.unconfirmed_reads is None:  # most calls end here
             return waiter.write(self.put(key, value, modifiers), seconds)
         encoded = self._keyspace.encode(key)
         data = self._values.encode(value, key)
-        return self._set_over(waiter, key, value, encoded, data, lambda _: True, modifiers, seconds)
+        write: Callable[[float], Steps[Any]]
+        if self._values.keeps_unknown:
+            write = partial(self._set_over, waiter, key, value, encoded, data, lambda _: True, modifiers)
+        else:
+            write = partial(waiter.write, self.put(key, value, modifiers))
+        return self._guarded(waiter, {encoded: data}, write, seconds)
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
@@ -348,7 +411,7 @@ class Operations(Generic[K, V]):
                 return (yield from waiter.write(prepared, seconds)) is True
             except ReplidictError as error:
                 if type(error) is ReplidictError:  # the state machine could not compare the values
-                    self._check_codec(key, (yield from self._find(waiter, encoded, seconds)))
+                    self._check_codec(key, (yield from self.find(waiter, encoded, seconds)))
                 raise
 
         def is_expected(item: Item | None) -> bool:
@@ -426,7 +489,7 @@ class Operations(Generic[K, V]):
         new revision, or None if nothing was stored."""
 
         def look() -> Steps[tuple[Prepared | None, None]]:
-            item = yield from self._find(waiter, encoded, seconds)
+            item = yield from self.find(waiter, encoded, seconds)
             if not wanted(item):
                 return None, None
             merged = self._values.over(None if item is None else item.value, data, key, value)
@@ -441,6 +504,12 @@ class Operations(Generic[K, V]):
         """Remove a key if its value has this revision, which may be `ANY_REVISION`. Returns whether it was removed."""
         encoded = self._keyspace.encode_lookup(key)
         wanted = None if revision is ANY_REVISION else _revision_of(revision)
+        write = partial(self._delete, waiter, encoded, wanted)
+        if encoded is None or wanted is not None:
+            return write(seconds)
+        return self._guarded(waiter, {encoded: None}, write, seconds)
+
+    def _delete(self, waiter: Waiter, encoded: bytes | None, wanted: int | None, seconds: float) -> Steps[bool]:
         if encoded is None:
             return False
         operation = cmd.Delete(encoded) if wanted is None else cmd.Remove(encoded, wanted)
@@ -453,7 +522,7 @@ class Operations(Generic[K, V]):
             raise KeyError(key)
 
         def look() -> Steps[tuple[Prepared, Any]]:
-            item = yield from self._find(waiter, encoded, seconds)
+            item = yield from self.find(waiter, encoded, seconds)
             if item is None:
                 raise KeyError(key)
             return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
@@ -489,7 +558,7 @@ class Operations(Generic[K, V]):
     def _find_last_shown(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
         items = yield from self._keyspace.finding_all(waiter, seconds)
         for key in reversed(list(items)):
-            item = yield from self._find(waiter, items[key].key, seconds)
+            item = yield from self.find(waiter, items[key].key, seconds)
             if item is not None and not self._is_hidden(key, item.value):
                 return item
         return None
@@ -524,13 +593,22 @@ class Operations(Generic[K, V]):
 
     def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Remove all keys."""
+        return self._guarded(waiter, None, partial(self._clear, waiter), seconds)
+
+    def _clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         prefix = self._keyspace.prefix
         yield from waiter.write(Prepared(cmd.DeletePrefix(prefix) if prefix else cmd.Clear(), len(prefix)), seconds)
 
     def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
         encoded, given = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
-        return (yield from self._store(waiter, encoded, given, PLAIN, seconds)) if encoded else 0
+
+        def write(left: float) -> Steps[int]:
+            return (yield from self._store(waiter, encoded, given, PLAIN, left)) if encoded else 0
+
+        if self._copy.unconfirmed_reads is None:
+            return write(seconds)
+        return self._guarded(waiter, dict(encoded), write, seconds)
 
     def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
@@ -662,7 +740,7 @@ class Operations(Generic[K, V]):
             if isinstance(result, bytes):
                 return self._values.decode(key, result)  # type: ignore[no-any-return]
             if result is None:
-                self._check_codec(key, (yield from self._find(waiter, operation.key, seconds)))
+                self._check_codec(key, (yield from self.find(waiter, operation.key, seconds)))
                 raise TypeError(
                     f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
                 )

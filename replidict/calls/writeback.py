@@ -12,9 +12,11 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from replidict.calls.arguments import Warned, at_key, program_frame, warn_caller
-from replidict.calls.lost_changes import IMMUTABLE, advice, is_checked, warn_if_changed
+from replidict.calls.lost_changes import IMMUTABLE, is_checked, warn_if_changed
 from replidict.calls.value_codec import ValueCodec
 from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, brief
+
+USE_WRITEBACK = "To store such changes, give the transaction writeback=True"
 
 
 def tracker_for(writeback: bool | None, warned: Warned, writes: Mapping[Hashable, Any]) -> Writeback | Copies | None:
@@ -148,9 +150,9 @@ class Copies:
     def read(self, source: ValueSource) -> Any:
         """Return a new copy of a value."""
         value = source.decode()
-        if self._warned.reads_to_check <= 0 or not is_checked(self._warned, value):
+        if not is_checked(self._warned, value):
             return value
-        if not warn_if_changed(self._warned, source.key, value, "t"):
+        if not warn_if_changed(self._warned, source.key, value, lambda: USE_WRITEBACK):
             self._copies.setdefault(source.full_key, []).append(_Object(source, value))
         return value
 
@@ -177,7 +179,7 @@ class Copies:
             if source.codec.has_changed(source.data, copy.value) and not _is_kept(copy):
                 warn_caller(
                     f"this transaction has changed a copy of the value of {brief(source.key)}, so the change is lost. "
-                    f"{advice(source.key, 't')}. If you mean to change only the copy, give it writeback=False",
+                    f"{USE_WRITEBACK}. If you mean to change only the copy, give it writeback=False",
                     LostChangeWarning,
                 )
                 return

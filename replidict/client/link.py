@@ -29,6 +29,7 @@ from replidict.errors import ReplidictError, StorageError, printable
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.leases import HeldLeases
 from replidict.local_copy.proposals import Proposals
+from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
 from replidict.messages import copy_messages as msg
 from replidict.options import NO_NETWORK
 from replidict.runtime.poller import Poller
@@ -47,6 +48,7 @@ class LinkedCopy(Protocol):
     """What a link needs from its `RemoteCopy`."""
 
     is_readable: bool
+    unconfirmed_reads: UnconfirmedReads | None
     has_state: bool
     prefixes: tuple[str, ...] | None
     leases: HeldLeases

@@ -59,6 +59,7 @@ from replidict.contrib.keys import digest, fitted
 from replidict.contrib.opened import Opener, close_all, completed
 from replidict.contrib.quota import ensure_quota, warn_of_sessions, warn_of_sharing
 from replidict.contrib.settings import linearizable_of, overridden, pickle_of, settings_of
+from replidict.runtime.paths import MOVE_DATA
 
 __all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
@@ -401,10 +402,11 @@ def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path
         if name not in ALIAS_SETTINGS and name not in _OLD_SPELLINGS:
             warn_caller(
                 f"the cache ignores {name!r}: an alias in CACHES has {', '.join(ALIAS_SETTINGS)}, and all other "
-                "settings belong in OPTIONS"
+                f"settings belong in OPTIONS. {MOVE_DATA}"
             )
     if not path and options.get("connect") is None:
-        warn_caller("the cache has no LOCATION, so it uses the current directory: give it a directory or a URL")
+        text = "the cache has no LOCATION, so it uses the current directory: give it a directory or a URL"
+        warn_caller(f"{text}. {MOVE_DATA}")
     for old, name in _OLD_SPELLINGS.items():
         value = (params if name in ALIAS_SETTINGS else options).get(name)
         if old in params:

@@ -207,7 +207,12 @@ class ReplidictStore(
         # From feature level 6 on, there are usually no second keys, and a token needs no right to them.
         second_keys = await Lookup(a.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
         parts = [DEADLINES + prefix, prefix] if second_keys else [prefix]
-        await asyncio.gather(*((a.sub(part) if part else a).clear() for part in parts))
+
+        async def clear(part: str) -> None:
+            """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
+            await (a.sub(part) if part else a).clear()
+
+        await asyncio.gather(*map(clear, parts))
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:

@@ -63,8 +63,8 @@ def ensure_quota(
 def warn_of_sessions(prefix: str) -> None:
     """Warn that sessions are stored under an evicting quota."""
     warnings.warn(
-        f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: keep sessions in a cache "
-        "with another prefix, and without max_bytes",
+        f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: leave the sessions in this "
+        "cache, and move max_bytes to a cache with another prefix for the other entries",
         stacklevel=1,
     )
 

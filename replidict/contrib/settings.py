@@ -75,7 +75,8 @@ def overridden(settings: Mapping[str, Any], winning: Mapping[str, Any], winner: 
     """Merge two groups of settings, and warn of each setting that loses its value."""
     for name, value in winning.items():
         if settings.get(name) not in (None, value):
-            warn_caller(f"the setting {name!r} is given twice, and only the value in {winner} is used: remove one")
+            text = f"the setting {name!r} is given twice, and only the value in {winner} is used"
+            warn_caller(f"{text}: remove the other")
     return {**settings, **winning}
 
 
@@ -155,7 +156,10 @@ def linearizable_of(value: object) -> bool:
 def pickle_of(value: object) -> bool:
     """Return an adapter's argument `pickle`. Released programs rely on any text turning it on, so that only warns."""
     if isinstance(value, str) and value.lower() not in ("", "true", "yes", "on", "1"):
-        warn_caller(f"pickle={value!r} is text, so it turns pickling on: give True or False, without quotes")
+        warn_caller(
+            f"pickle={value!r} is text, so it turns pickling on: give True, without quotes, or False if the entries "
+            "that were pickled so far are no longer needed"
+        )
     return bool(value)
 
 

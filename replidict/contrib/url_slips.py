@@ -15,6 +15,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from replidict import ReplicatedDict
 from replidict.api.for_adapters import OPTION_TYPES
+from replidict.runtime.paths import MOVE_DATA
 from replidict.token_keys import PREFIX
 
 CREDENTIALS = ("token", "token_file", "secret", "secret_file")
@@ -52,7 +53,7 @@ def warn_of_slips(url: str) -> None:
     """Issue a `UserWarning` for each slip in a URL."""
     for text in _slips(url.strip()):
         # Python prints the line that a warning points at, and the caller's line may have the URL with its secret.
-        warnings.warn(text, UserWarning, stacklevel=1)
+        warnings.warn(f"{text}. {MOVE_DATA}", UserWarning, stacklevel=1)
 
 
 def _slips(url: str) -> Iterator[str]:

@@ -220,6 +220,30 @@ class StandIn(dict[Any, Any]):
     copy = _delegate("copy")
 
 
+class Noting(StandIn):
+    """A placeholder for an available map, which passes each key that is looked up to `note`."""
+
+    def __init__(self, find: Callable[[], dict[Any, Any]], note: Callable[[Hashable], object]) -> None:
+        super().__init__(find)
+        self._note = note
+
+    def _noting(self, key: Hashable) -> dict[Any, Any]:
+        self._note(key)
+        return self.find()
+
+    @override
+    def get(self, key: Hashable, default: Any = None) -> Any:
+        return self._noting(key).get(key, default)
+
+    @override
+    def __getitem__(self, key: Hashable) -> Any:
+        return self._noting(key)[key]
+
+    @override
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._noting(key)
+
+
 class Overlay(dict[Hashable, "Item"]):
     """The map with all changes of the current command. Readers use it while the changes are being moved to `items`."""
 
@@ -397,6 +421,10 @@ class KeyMap:
         """Return the item of a key, or None."""
         return self.readable.get(key if type(key) is str else canonical_key_of(key))
 
+    def peek(self, key: Hashable) -> Item | None:
+        """Like `find`, but past any stand-in, and without regard to a change that is in progress."""
+        return self.items.get(key if type(key) is str else canonical_key_of(key))
+
     def copy(self) -> Mapping[Hashable, Item]:
         """Return a consistent snapshot of all items, in insertion order."""
         while (view := self.frozen_view()) is None:
@@ -422,7 +450,7 @@ class KeyMap:
             if len(items) <= COPY_AT_ONCE and not if_small:
                 return None
             readable = self.readable
-            if type(readable) is StandIn:
+            if isinstance(readable, StandIn):
                 readable = readable.find()
             if (readable is items or type(readable) is Hiding) and self.revision == settled:
                 view = views.begin(items, self.plain)
@@ -471,9 +499,9 @@ class KeyMap:
         raise an error."""
         self.readable = StandIn(find)
 
-    def reveal(self) -> None:
-        """Let readers use this map."""
-        self.readable = self.items
+    def reveal(self, note: Callable[[Hashable], object] | None = None) -> None:
+        """Let readers use this map. Until the next call, `note` gets each canonical key that they look up."""
+        self.readable = self.items if note is None else Noting(lambda: self.items, note)
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
@@ -774,9 +802,9 @@ class KeyMap:
         if self._views:
             for key, item in paced(pending.items()):
                 self._views.keep(key, self.items.get(key), item)
-        at_rest = self.items if type(self.readable) is Hiding else self.readable  # a `StandIn` stays in place
-        if at_rest is self.items:
-            self.readable = Overlay(self.items, pending)
+        at_rest = self.items if type(self.readable) is Hiding else self.readable  # a withheld map stays withheld
+        if at_rest is self.items or type(at_rest) is Noting:
+            self.readable = Overlay(at_rest, pending)
             self._moves += 1
         return at_rest
 

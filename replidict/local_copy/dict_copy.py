@@ -6,7 +6,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -33,6 +33,7 @@ from replidict.local_copy.locks import LockRequests, holders_in, infos_of
 from replidict.local_copy.proposals import Proposals
 from replidict.local_copy.reads import Reads
 from replidict.local_copy.statistics import Statistics
+from replidict.local_copy.unconfirmed_reads import UnconfirmedReads
 from replidict.local_copy.watch_history import Cursor, History, Interest
 from replidict.messages.effects import Row
 from replidict.options import Options
@@ -92,6 +93,8 @@ class StepEnd:
 #    reader's own timeout ends. From then on, no reader waits. A new node that is connected to a majority waits three
 #    times as long.
 # 4. A reader whose timeout ends also falls back if there is a leader, unless the copy has never had the cluster's data.
+# 5. A copy that has fallen back notes what is read until it is confirmed, so that a write that is based on such a read
+#    can be refused (see `Operations`).
 
 
 OF_PARENT = "it belongs to the process that this one was forked from"
@@ -183,6 +186,8 @@ class DictCopy(ABC):
         """Whether the copy may be read. False during the waits of rules 1 and 2."""
         self.is_unconfirmed = False
         """Whether readers wait only for a leader's confirmation (rule 2), so that the copy could fall back."""
+        self.unconfirmed_reads: UnconfirmedReads | None = None
+        """What the program has read so far (rule 5), or None once the copy is confirmed."""
         self._patience = max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
         self._patient_until = consensus.clock() + self._patience
 
@@ -370,6 +375,7 @@ class DictCopy(ABC):
         self.machine.withhold(partial(raise_copy, failure))
         self.is_readable = True  # so that no reader waits any more
         self.is_unconfirmed = False
+        self.unconfirmed_reads = None
 
     # -- queries ------------------------------------------------------------------------------------------------------
     #
@@ -522,19 +528,25 @@ class DictCopy(ABC):
     def withhold_copy(self) -> None:
         """Make readers wait until `show_copy` is called."""
         self.is_readable = False
+        self.unconfirmed_reads = UnconfirmedReads(self.machine)
         self.machine.withhold(self._shown_copy)
 
     def show_copy(self) -> None:
-        """Let readers use the copy."""
-        self.machine.reveal()
+        """Let readers use the copy, as a confirmed one."""
+        self.unconfirmed_reads = None
+        self._reveal()
+
+    def _reveal(self, note: Callable[[Hashable], object] | None = None) -> None:
+        self.machine.reveal(note)
         self.is_readable = True
         self.is_unconfirmed = False
         self._release_calls()
 
     def show_when_confirmed(self, is_confirmed: bool) -> None:
-        """Call this in each step while the copy is withheld, once it has passed rule 1."""
+        """Call this in each step until the copy is confirmed, once it has passed rule 1."""
         if is_confirmed:
             self.show_copy()
+        if self.is_readable:
             return
         if not self.is_unconfirmed:  # however long loading took, the node now needs time to find a leader
             self._patient_until = self.consensus.clock() + self._patience
@@ -568,13 +580,14 @@ class DictCopy(ABC):
 
     def fall_back(self) -> None:
         """Show the copy, with a warning, if readers wait only for a leader's confirmation."""
-        if self.is_unconfirmed:
+        if self.is_unconfirmed and (reads := self.unconfirmed_reads) is not None:
             logger.warning(
                 "%s: no leader has confirmed this node's copy since it was opened, so plain reads may lack keys or "
                 "return old values. To wait for current data, call wait_ready() and check its result",
                 self.consensus.address,
             )
-            self.show_copy()
+            reads.fall_back()
+            self._reveal(reads.note_key)
 
     def _shown_copy(self) -> dict[Any, Any]:
         self.await_copy()

@@ -310,6 +310,8 @@ class Proposals:
         """Set by each write that `is_call`, and reset by `DictCopy.has_new_calls`."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
+        self.has_written = False
+        """Whether a batch of this process has been applied. The copy then has every write from before it was opened."""
         self.doubt = object()
         self.settled = self.doubt
         """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
@@ -860,6 +862,7 @@ class Proposals:
 
         if batch.writes:
             self._statistics.count(len(batch.writes), batch.writes[0].since)
+        self.has_written = True
         self._unacknowledged += results
         if not self._had_values:
             self._had_values = not _VALUE_TYPES.isdisjoint(map(type, results))

@@ -27,6 +27,7 @@ from typing_extensions import override
 
 from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
 from replidict.fsm import commands as cmd
+from replidict.fsm.values.equality import canonical_keys
 from replidict.local_copy.calls import (
     Prepared,
     given_up,
@@ -40,7 +41,7 @@ from replidict.local_copy.dict_copy import FALLBACK_TIME, DictCopy
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import QueryRead, Read
 from replidict.messages.effects import Answer
-from replidict.messages.queries import Query
+from replidict.messages.queries import Find, Query
 from replidict.runtime.cancellation import is_interrupted
 from replidict.runtime.threads import WaitLock, in_node_thread
 
@@ -150,6 +151,9 @@ class Waiter(ABC):
         read, so without any time, a node that seems to work still gets `ANSWER_TIME`."""
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "this process doesn't copy what was to be read")
+        if (reads := self.copy.unconfirmed_reads) is not None and isinstance(query, Find):
+            for key in canonical_keys(query.keys):
+                reads.note_key(key)
         read = QueryRead(self.wake, query, linearizable)
         if linearizable:
             submit_read(self.copy, read, seconds)

@@ -413,7 +413,7 @@ class RaftNode(DictCopy, EngineListener):
         While only the confirmation is missing, the copy `is_unconfirmed`, and readers wait for a limited time (see
         `DictCopy.show_when_confirmed`).
         """
-        if self.is_unconfirmed or self._is_as_new():
+        if self.is_readable or self.is_unconfirmed or self._is_as_new():
             self.show_when_confirmed(self.confirmed_at is not None)
 
     @override
@@ -526,7 +526,7 @@ class RaftNode(DictCopy, EngineListener):
                 self.loaded_at = engine.state.last_applied
             if self.confirmed_at is None:
                 self._seek_confirmation()
-            if not self.is_readable:
+            if self.unconfirmed_reads is not None:
                 self._show_if_due()
             if self.reads.confirmed:
                 self.reads.release()

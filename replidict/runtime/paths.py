@@ -28,6 +28,10 @@ _REMOTE = re.compile(
 )
 
 
+MOVE_DATA = "If that changes where data is kept, move the existing data first"
+"""For the end of a warning whose advice may lead a program away from its data."""
+
+
 def warn_if_remote(location: object, what: str, advice: str) -> None:
     """Warn of a path that is written as for scp, rsync or rclone. Released programs may mean a local one by it, so it
     is not refused. The warning shows only the host, because the rest may have a password."""

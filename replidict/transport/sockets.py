@@ -176,7 +176,7 @@ class SocketConnection:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-class Listener:
+class Acceptor:
     """Accepts connections at `listen`, or at `address` if `listen` is None. Raises `ReplidictError` if it can't listen
     there."""
 

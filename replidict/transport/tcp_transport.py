@@ -35,7 +35,7 @@ from replidict.transport.handshake import (
     WireSession,
 )
 from replidict.transport.process_connections import PROCESS_SILENCE, ProcessConnection
-from replidict.transport.sockets import HANDSHAKES_PER_TICK, Listener, SocketConnection, Traffic
+from replidict.transport.sockets import HANDSHAKES_PER_TICK, Acceptor, SocketConnection, Traffic
 from replidict.transport.timeouts import PING_INTERVAL, Timeouts
 from replidict.transport.token_gate import CHECK_INTERVAL, ProgramListener, TokenGate
 from replidict.version import Release
@@ -226,9 +226,9 @@ class TcpTransport(Transport):
         for node in other_nodes:
             if node.id != identity.address:
                 self.addNode(node)
-        self._listener: Listener | None = None
+        self._listener: Acceptor | None = None
         if has_port:
-            self._listener = Listener(identity.address, listen, poller, clock, self.accept, self._log_throttle)
+            self._listener = Acceptor(identity.address, listen, poller, clock, self.accept, self._log_throttle)
 
     # -- called by the engine ---------------------------------------------------------------------------------------
 

@@ -172,6 +172,7 @@ def test_no_method_is_missing() -> None:
     plain = {
         "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "queues", "register", "revision",
         "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
+        "edit", "on_change",
     }  # fmt: skip
     names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - without
     assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read"}

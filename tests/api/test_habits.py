@@ -43,6 +43,12 @@ def test_a_prefix_without_its_separator(d, prefixes, warned, where):
     assert caught[0].filename == __file__
 
 
+def test_the_advice_to_add_a_separator_mentions_the_existing_keys(d):
+    """The new prefix would hide them."""
+    with pytest.warns(UserWarning, match="write 'user_sessions/', and move any existing keys there"):
+        d.sub("user_sessions")
+
+
 def test_the_id_may_be_in_a_further_sub(d):
     """A loop gets one warning."""
     with pytest.warns(UserWarning, match="'cart/0'") as caught:
@@ -113,6 +119,13 @@ def test_the_keys_of_cachetools(d):
     for cache in (d, d.sub("cache/")):
         with pytest.raises(EncodingError, match="key=lambda"):
             cache[key] = 3
+
+
+def test_the_writeback_of_shelve(tmp_path):
+    """The error shows `edit`, and nothing is created."""
+    with pytest.raises(TypeError, match=r"with d\.edit\(key\) as value"):
+        ReplicatedDict(tmp_path / "d", writeback=True)
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_shelf(d):

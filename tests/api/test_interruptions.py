@@ -243,6 +243,8 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
     "transact": (lambda d: d.transact(lambda t: t.__setitem__("k", 2)), NotCommitted),
     "watch": (lambda d: d.watch().next(), ReplidictError),
     "watch, for a while": (lambda d: d.watch().next(timeout=20), ReplidictError),
+    "edit": (lambda d: d.edit("list", []).__enter__(), NotCommitted),
+    "on_change": (lambda d: d.on_change(print), ReplidictError),
     "watch with snapshot": (lambda d: d.watch(snapshot=True), ReplidictError),
 }
 

@@ -321,11 +321,13 @@ def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> Non
 
 
 def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
-    """A closed watch, a revoked lease, a stopped candidate and a released lock don't keep their dict open."""
+    """A closed watch or listener, a revoked lease, a stopped candidate and a released lock keep no dict open."""
     d = open_dict()
     with d.lock("x") as released:
         used: list[Any] = [d.watch(), d.lease(), d.run_as_leader("y", lambda held: held.lost.wait())]
-    for each, how in zip(used, ("close", "revoke", "stop"), strict=True):
+    with d.edit("list", []):
+        used.append(d.on_change(print))
+    for each, how in zip(used, ("close", "revoke", "stop", "close"), strict=True):
         getattr(each, how)()
     with pytest.warns(ResourceWarning, match="a ReplicatedDict in .* was not closed"):
         del d

@@ -5,15 +5,20 @@ from __future__ import annotations
 import _thread
 import ast
 import asyncio
+import dis
 import inspect
+import os
 import pickle
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
 
 from replidict import LostChangeWarning, ReplicatedDict
+from replidict.calls import lost_changes
+from replidict.calls.lost_changes import MUTATORS, MUTATORS_WITH_RESULT
 from tests.support.clusters import QUICK, wait_until
 
 VALUES = {"dict": {"n": 1, "list": [1], "dict": {"n": 1}}, "list": [2, 1], "set": {1}, "bytes": bytearray(1), "n": 1}
@@ -31,6 +36,7 @@ d["dict"].pop("n")
 d["dict"].setdefault("new", 1)
 d["dict"].setdefault("new", []).append(1)
 d["dict"].get("list").append(1)
+d["dict"].get("list", []).append(1)
 d["list"].append(1 if x else 2)
 d["list"].extend([each for each in x])
 d["list"].sort(key=abs)
@@ -66,6 +72,10 @@ x[0] = d["list"]
 x[d["dict"]["n"] - 1] = d["list"]
 x[len(d["list"]) - 2] += 1
 x[:] = d["list"]
+x[d["dict"]["n"] - 1] += 1
+y = [0, 0]; y[d["dict"]["n"]] += 1
+x[: d["list"][1]] += [1]
+d["dict"].get("absent", x).append(1)
 x.append(d["list"])
 x.extend(d["list"])
 o.name = d["list"]
@@ -131,7 +141,7 @@ def test_every_way_to_read(any_dict):
         ]:
             [warning] = warnings_of(f"{read}.append(1)", any_dict.sub(prefix))
             assert warning.filename == "<program>"
-            assert "`d['list'] = value`" in str(warning.message)
+            assert f"`with d.sub({prefix!r}).edit('list') as value:`" in str(warning.message)
             assert not warnings_of(f"y = {read}; y.append(1)", any_dict.sub(prefix))
 
 
@@ -169,6 +179,20 @@ def test_objects(d, tmp_path):
                 assert not warnings_of(f"d['a']{other}", view), other
 
 
+def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
+    """It is code that works as it stands, for a sub-dict and a view with a type too."""
+    d.set("a/tags", {"tags": []}, ttl=3600)
+    for view, key, change in [
+        (d, "a/tags", "['tags'].append('x')"),
+        (d.sub("a/"), "tags", "['tags'].append('x')"),
+        (d.sub("a/", type=Account), "tags", ".tags.append('x')"),
+    ]:
+        [warning] = warnings_of(f"d[{key!r}]{change}", view)
+        advice = str(warning.message).split("`")[1]
+        exec(f"{advice} value{change}", {"d": d, "Account": Account})
+    assert d["a/tags"] == {"tags": ["x"] * 3} and d.ttl("a/tags") is not None
+
+
 def test_as_an_error_it_is_raised_every_time(d):
     """The read doesn't take it for a failure to decode."""
     for _ in range(2):
@@ -184,7 +208,7 @@ def test_an_update_that_overwrites_another_one(any_dict):
     d["n"] = 0
     assert not warnings_of("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
     [warning] = warnings_of("d['n'] += bool(d.increment('n', 100))", d)
-    assert warning.filename == "<program>" and "d.increment('n')" in str(warning.message)
+    assert warning.filename == "<program>" and "d.sub('a/').increment('n')" in str(warning.message)
     assert d["n"] == 6
 
 
@@ -196,7 +220,7 @@ def test_an_update_that_has_failed_is_forgotten(tmp_path):
             with suppress(TypeError):
                 d["n"] += amount
             d.increment("n")
-            assert all(d["n"] for _ in range(10_000))
+            assert all(d["n"] for _ in range(100_000))
         assert d["n"] == 3
 
 
@@ -225,12 +249,54 @@ def test_a_loop_gets_one_message(d):
     assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
 
 
-@pytest.mark.parametrize(("key", "reads"), [("list", 1000), ("n", 10_000)])
-def test_only_the_first_reads_are_checked(d, key, reads):
+@pytest.mark.parametrize("key", ["list", "n"])
+def test_only_the_first_reads_are_checked(d, key):
     """The views of a dict share that number."""
     d["a/list"] = []
-    for _ in range(reads - 1):
+    for _ in range(100_000 - 1):
         d[key]
     assert warnings_of("d['list'].append(1)", d.sub("a/"))
     assert not warnings_of("d['list'].append(1)", d.sub("a/"))
     assert not warnings_of("d['list'].append(1)", d)
+
+
+def end_of(place):
+    return place.end_lineno, place.end_col_offset
+
+
+def changed_in(tree):
+    """Yield where the expressions end of which a statement changes an item, an attribute or a part of those."""
+    for node in ast.walk(tree):
+        is_target = isinstance(node, ast.Subscript | ast.Attribute) and not isinstance(node.ctx, ast.Load)
+        is_mutator = isinstance(node, ast.Attribute) and node.attr in MUTATORS | MUTATORS_WITH_RESULT
+        part = node if is_target or is_mutator else None
+        while isinstance(part, ast.Subscript | ast.Attribute | ast.Call):
+            part = part.func if isinstance(part, ast.Call) else part.value
+            yield end_of(part)
+
+
+def suspects_in(code):
+    """Yield where the reads and calls end whose results may get a warning."""
+    for each in dis.get_instructions(code):
+        is_read = each.opname in ("BINARY_SUBSCR", "CALL", "CALL_KW") or each.argrepr == "[]"
+        if is_read and any(map(lost_changes._may_change, lost_changes._uses_of_result(code, each.offset))):
+            yield end_of(each.positions)
+    for constant in code.co_consts:
+        if inspect.iscode(constant):
+            yield from suspects_in(constant)
+
+
+def test_the_bytecode_check_agrees_with_the_syntax_of_the_standard_library():
+    """Whatever it takes for a changed value is one. REPLIDICT_STDLIB='**/*.py' searches all modules."""
+    suspects = 0
+    for path in Path(ast.__file__).parent.glob(os.environ.get("REPLIDICT_STDLIB", "[cd]*.py")):
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                tree = ast.parse(path.read_bytes())
+                code = compile(tree, path, "exec", dont_inherit=True)
+        except (SyntaxError, ValueError):  # the library's own tests have such files
+            continue
+        found = set(suspects_in(code))
+        assert found <= set(changed_in(tree)), path
+        suspects += len(found)
+    assert suspects

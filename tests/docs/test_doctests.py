@@ -37,6 +37,7 @@ NEVER_RAISES = {
     "Following.close",
     "Leadership.stop",
     "Lease.revoke",
+    "Listener.close",
     "Registration.close",
     "Schedule.close",
     "ReplicatedDict.close",

@@ -93,18 +93,27 @@ async def transactions(d, n):
     with _sync(d).transaction() as t:
         t[key] = len(t.scan(key))
     await do(d.transact(lambda t: t.pop(key)))
+    if isinstance(d, AsyncDict):
+        async with d.edit(key, []) as items:
+            items.append(n)
+    else:
+        with d.edit(key, []) as items:
+            items.append(n)
+    await do(d.delete(key))
 
 
 async def watches(d, n):
     key = name(n) + "key"
     of_key = d.watch(key)
     of_prefix = d.watch(prefix=key, snapshot=True)
+    listener = await do(d.on_change(repr, prefix=key))
     await do(of_prefix.next(60))
     await do(d.set(key, n))
     await do(of_key.next(60))
     await do(of_key.next(0))
     await do(of_key.close())
     await do(of_prefix.close())
+    await do(listener.close())
     await do(d.delete(key))
 
 

@@ -182,7 +182,7 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
         "backup": ("file",), "break_lock": ("name",), "compare_and_set": ("k", 1, 2), "semaphore": ("name", 1),
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],), "create_token": ("name",), "tokens": (),
-        "update_token": ("name",),
+        "update_token": ("name",), "edit": ("k",), "on_change": (print,),
         "revoke_token": ("name",), "quotas": (),
         "revert": (Archive(tmp_path).at(),),
     }  # fmt: skip
@@ -332,3 +332,24 @@ def test_wrong_arguments_are_refused(wrong: dict[str, Any]) -> None:
     """A wrong argument raises a `ValueError` that names it."""
     with pytest.raises(ValueError, match=f"{next(iter(wrong))}="):
         simulate(**{"workload": Counting(in_one_command), **wrong})
+
+
+def test_edits_and_listeners_are_simulated() -> None:
+    """Through all faults, no stored edit is lost, and each process's listener ends up with the value."""
+    stored: set[float] = set()
+    heard: dict[int, list[float]] = {}
+
+    async def program(d: Any, node: int, random: random.Random) -> None:
+        await d.on_change(lambda event: heard.update({node: event.value}), "items", snapshot=True)
+        for _ in range(10):
+            item = random.random()
+            async with d.edit("items", default=[]) as items:
+                items.append(item)
+                await asyncio.sleep(0.1)
+            stored.add(item)
+
+    def check(dicts: list[Any]) -> None:
+        assert stored and stored <= set(dicts[0]["items"])
+        assert list(heard.values()) == [dicts[0]["items"]] * 3
+
+    simulate(program, seconds=20, check=check)

@@ -34,7 +34,7 @@ from typing_extensions import override
 
 from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url
-from replidict.runtime.paths import expand_home, warn_if_remote
+from replidict.runtime.paths import MOVE_DATA, expand_home, warn_if_remote
 from replidict.runtime.threads import clock
 from replidict.storage.archive.places import UNFINISHED, ArchivePlace, Folder
 from replidict.storage.damage import describe_error
@@ -102,7 +102,7 @@ def _folder_in_url(quoted: str) -> Folder:
 
 def _warn(text: str) -> None:
     # Python prints the line that a warning points at, and the caller's line may have the credentials.
-    warnings.warn(text, UserWarning, stacklevel=1)
+    warnings.warn(f"{text}. {MOVE_DATA}", UserWarning, stacklevel=1)
 
 
 def upload_location(archive: str | os.PathLike[str], path: str | os.PathLike[str]) -> str:

@@ -91,6 +91,8 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     lock = _waits
     semaphore = _waits
     run_as_leader = _waits
+    edit = _waits
+    on_change = _waits
     watch = _waits
     barrier = _waits
     wait_ready = _waits

@@ -1,0 +1,81 @@
+"""`Listener`: calls or awaits a function for each change, in a task."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from inspect import isawaitable
+from typing import Any, Self
+
+from replidict.aio.calls import must_end
+from replidict.aio.watch import AT_ONCE, Watch
+from replidict.api.listener import BaseListener
+from replidict.api.watch import Event
+
+_listeners: set[Listener] = set()
+"""An event loop has only weak references to its tasks, and the program may drop its listener."""
+
+
+class Listener(BaseListener):
+    """Calls or awaits a function for each change, in a task of its own. Created by `AsyncDict.on_change`.
+
+    A listener that is used in an `async with` statement is closed at the end of the block.
+    """
+
+    _watch: Watch[Any, Any]
+
+    async def _start(self, snapshot: bool) -> Self:
+        try:
+            first = await self._watch.next(self._timeout)
+        except BaseException:
+            self._watch.close()
+            raise
+        events = self._first_events(first, snapshot)
+        self._task = asyncio.create_task(self._run(events), name="on_change")
+        self._task.add_done_callback(self._forget)  # the task may be cancelled before it begins
+        _listeners.add(self)
+        return self
+
+    def _forget(self, *task: object) -> None:
+        self._watch.close()
+        _listeners.discard(self)
+
+    async def _run(self, first: Iterator[Event[Any, Any]]) -> None:
+        try:
+            with self._listening():
+                await self._report(first)
+                async for change in self._watch:
+                    await self._report(self._events(change))
+        finally:
+            self._forget()  # the loop of a simulated process runs no callbacks once that has ended
+
+    async def _report(self, events: Iterator[Event[Any, Any]]) -> None:
+        for count, event in enumerate(events, 1):
+            try:
+                result = self._call(event)
+                if isawaitable(result):
+                    await result
+            except (Exception, asyncio.CancelledError) as error:
+                if must_end(self._task, error):
+                    raise
+                self._log_failure(event)
+            if count % AT_ONCE == 0:
+                await asyncio.sleep(0)
+
+    async def close(self) -> None:
+        """Stop the calls, and wait for one that is running, up to the dict's timeout.
+
+        Idempotent. The callback itself may await this.
+        """
+        self._watch.close()
+        if self._task is asyncio.current_task() or self._task.done():
+            return
+        await asyncio.wait([self._task], timeout=self._timeout)
+        if not self._task.done():
+            self._log_slow_call()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()

@@ -1,0 +1,153 @@
+"""`Listener`: calls a function for each change. It reads a watch that begins with a snapshot, and resyncs.
+
+Rules:
+
+1. A listener remembers the last event of each key that exists. It reports a snapshot as the differences from those.
+2. Values stay encoded until they are reported, so one that can't be decoded holds up no other.
+3. The first snapshot is reported only if the program has asked for it, or if it arrives after `on_change` has returned.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
+from operator import attrgetter
+from typing import Any, Self, TypeAlias
+
+from replidict.api.core import DictCore, Unpicklable
+from replidict.api.watch import BaseWatch, Change, Event, Watch
+from replidict.calls.arguments import check_has_run
+from replidict.errors import DecodingError, ReplidictError, brief
+from replidict.runtime.threads import in_node_thread
+
+logger = logging.getLogger(__name__)
+
+Callback: TypeAlias = Callable[[Event[Any, Any]], object]
+
+USE_AIO = "use `await d.aio.on_change(...)`"
+
+
+class BaseListener(Unpicklable):
+    """The base class of `Listener` and of its asyncio counterpart."""
+
+    _instead = "open the directory there with share=True, and call on_change() there"
+
+    def __init__(self, core: DictCore[Any, Any], watch: BaseWatch[Any, Any], callback: Callback) -> None:
+        watch._reader.leave_encoded()
+        self._watch = watch
+        self._callback = callback
+        self._copy = core.copy
+        self._decode = core.codec.decode
+        self._timeout = core.timeout
+        self._known: dict[Hashable, Event[Any, Any]] = {}
+
+    @property
+    def _is_over(self) -> bool:
+        return self._watch._reader.cursor.closed or self._copy.failure is not None
+
+    def _first_events(self, first: Change[Any, Any] | None, snapshot: bool) -> Iterator[Event[Any, Any]]:
+        """Return the events to report of the first snapshot, which is None if it has not arrived yet (rule 3)."""
+        if first is not None:
+            if snapshot:
+                return self._events(first)
+            self._known = {event.key: event for event in first.events}
+        return iter(())
+
+    def _events(self, change: Change[Any, Any]) -> Iterator[Event[Any, Any]]:
+        """Yield the events to report, until the listener is closed."""
+        for event in self._differences(change) if change.kind == "snapshot" else change.events:
+            if self._is_over:
+                return
+            last = self._known.pop(event.key, None)
+            if event.kind == "set":
+                self._known[event.key] = event._replace(previous=None)
+            yield event._replace(previous=None if last is None else last.value)
+
+    def _differences(self, snapshot: Change[Any, Any]) -> list[Event[Any, Any]]:
+        """Return an event for each key that is not as it was last reported (rule 1)."""
+        written = [event for event in snapshot.events if not self._is_known(event)]
+        written.sort(key=attrgetter("revision"))
+        present = {event.key for event in snapshot.events}
+        gone = [key for key in self._known if key not in present]
+        return written + [Event("delete", key, None, None, snapshot.revision) for key in gone]
+
+    def _is_known(self, event: Event[Any, Any]) -> bool:
+        last = self._known.get(event.key)
+        return last is not None and last.revision == event.revision
+
+    def _call(self, event: Event[Any, Any]) -> object:
+        """Decode the values of an event, and pass it to the callback."""
+        value = None if event.value is None else self._decode(event.key, event.value)
+        previous = None
+        if event.previous is not None:
+            with suppress(DecodingError):  # the program must hear that such a value has been repaired
+                previous = self._decode(event.key, event.previous)
+        return self._callback(event._replace(value=value, previous=previous))
+
+    def _log_failure(self, event: Event[Any, Any]) -> None:
+        logger.exception("on_change() could not handle a change of %s, and goes on with the next", brief(event.key))
+
+    def _log_slow_call(self) -> None:
+        logger.warning("a listener was closed, but its callback is still running after %g s", self._timeout)
+
+    @contextmanager
+    def _listening(self) -> Iterator[None]:
+        """Wrap the loop that reads the watch. That loop ends with an error, which is expected after a `close`."""
+        try:
+            yield
+        except ReplidictError:
+            if not self._is_over:
+                logger.exception("on_change() has stopped listening to %s", self._watch._reader.what)
+        finally:
+            self._watch.close()
+            self._known = {}
+
+
+class Listener(BaseListener):
+    """Calls a function for each change, in a thread of its own. Created by `ReplicatedDict.on_change`.
+
+    A listener that is used in a `with` statement is closed at the end of the block.
+
+    Example:
+        >>> listener = d.on_change(print, "flags/dark")
+        >>> listener.close()
+    """
+
+    def __init__(self, core: DictCore[Any, Any], watch: Watch[Any, Any], callback: Callback, snapshot: bool) -> None:
+        super().__init__(core, watch, callback)
+        events = self._first_events(watch.next(0), snapshot)
+        self._thread = threading.Thread(target=self._run, args=(watch, events), name="on_change", daemon=True)
+        self._thread.start()
+
+    def _run(self, watch: Watch[Any, Any], first: Iterator[Event[Any, Any]]) -> None:
+        with self._listening():
+            self._report(first)
+            for change in watch:
+                self._report(self._events(change))
+
+    def _report(self, events: Iterator[Event[Any, Any]]) -> None:
+        for event in events:
+            try:
+                check_has_run(self._call(event), "on_change", USE_AIO)
+            except BaseException:  # noqa: BLE001 -- even `sys.exit`, which would end only this thread
+                self._log_failure(event)
+
+    def close(self) -> None:
+        """Stop the calls, and wait for one that is running, up to the dict's timeout.
+
+        Thread-safe and idempotent. The callback itself may call this.
+        """
+        self._watch.close()
+        if self._thread is threading.current_thread() or in_node_thread():
+            return
+        self._thread.join(self._timeout)
+        if self._thread.is_alive():
+            self._log_slow_call()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()

@@ -1,0 +1,202 @@
+"""`edit` changes a value in place. The edits of a key take turns, and none is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+
+from replidict import EncodingError, LockTimeout, ReplidictError, TransactionConflict
+from replidict.testing import Cluster
+from tests.support.aio import in_a_loop, never_blocks_a_loop
+from tests.support.clusters import STEADY, wait_until
+from tests.support.concurrency import in_threads
+
+
+@dataclass
+class Cart:
+    items: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int
+
+
+def test_a_change_is_stored(any_dict):
+    """That holds for keys that are copied and keys that are not, in sub-dicts and in views with a type."""
+    d = any_dict
+    for prefix in ("a/", "b/"):
+        with d.edit(prefix + "7", default={"items": []}) as plain:
+            plain["items"].append("tea")
+        with d.sub(prefix).edit("7") as plain:
+            plain["items"].append("milk")
+            plain["note"] = "fragile"
+        with d.sub(prefix, type=Cart, keep_unknown=True).edit("7") as cart:
+            cart.items.append("rum")
+        assert d[prefix + "7"] == {"items": ["tea", "milk", "rum"], "note": "fragile"}
+
+
+@in_a_loop
+async def test_tasks_take_turns(any_dict, monkeypatch):
+    """The event loop is never blocked."""
+    never_blocks_a_loop(any_dict, monkeypatch)
+
+    async def add(number):
+        async with any_dict.aio.sub("b/").edit("list", []) as numbers:
+            await asyncio.sleep(0)
+            numbers.append(number)
+
+    await asyncio.gather(*map(add, range(5)))
+    assert sorted(await any_dict.aio.get("b/list")) == [0, 1, 2, 3, 4]
+
+
+def test_the_key_keeps_its_ttl_and_its_lease(d):
+    """An assignment would remove them."""
+    d.set("session", [], ttl=3600)
+    with d.lease(60) as lease:
+        d.set("worker", [], lease=lease)
+        for key in ("session", "worker"):
+            with d.edit(key) as items:
+                items.append(1)
+    assert d.snapshot() == {"session": [1]} and d.ttl("session") is not None
+
+
+def test_nothing_is_stored_without_a_change_or_after_an_error(d):
+    """The default itself never changes, and the turn is free again."""
+    default = []
+    d["list"] = [1]
+    before = d.revision
+    for key in ("list", "absent"):
+        with d.edit(key, default):
+            pass
+        with pytest.raises(ZeroDivisionError), d.edit(key, default) as items:
+            items.append(2)
+            items.append(1 / 0)
+        with pytest.raises(EncodingError), d.edit(key, default) as items:
+            items.append(print)
+    assert d.revision == before and default == []
+    wait_until(lambda: not d.locks(), "the locks are released")
+
+
+@in_a_loop
+async def test_a_cancelled_edit_stores_nothing(d):
+    """The next one gets its turn."""
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as limit, d.aio.edit("list", []) as items:
+            items.append(1)
+            limit.reschedule(0)
+            await asyncio.Event().wait()
+    async with d.aio.edit("list", []) as items:
+        assert items == []
+
+
+def test_an_absent_key_needs_a_default(d):
+    """As with `d[key]`."""
+    with pytest.raises(KeyError, match="absent"), d.edit("absent"):
+        pytest.fail("the block has run")
+
+
+@pytest.mark.parametrize("value", [1, "text", None, (1, (2,)), frozenset(), Point(1)])
+def test_a_value_that_cannot_change_is_refused(d, value):
+    """`n += 1` in the block would be lost."""
+    view = d.sub("points/", type=Point) if isinstance(value, Point) else d
+    with pytest.raises(TypeError, match=r"'key'.*increment.*transact"), view.edit("key", value):
+        pytest.fail("the block has run")
+
+
+def test_a_part_of_a_tuple_can_change(d):
+    """`LostChangeWarning` advises `edit` for it."""
+    with d.edit("pair", ("ann", [])) as (_, roles):
+        roles.append("admin")
+    assert d["pair"] == ("ann", ["admin"])
+
+
+@pytest.mark.parametrize("key", ["list", "absent"])
+@pytest.mark.parametrize("write", [lambda d, key: d.set(key, [0]), lambda d, key: d.transact(replace, key)])
+def test_another_kind_of_write_is_not_overwritten(d, key, write):
+    """A `transact` in the block doesn't wait for the block's own turn, which would take half of its timeout."""
+    d["list"] = []
+    with pytest.raises(TransactionConflict, match=key) as conflict, d.edit(key, []) as items:
+        items.append(1)
+        write(d, key)
+    assert conflict.value.keys == (key,) and d[key] == [0]
+
+
+def replace(t, key):
+    t.get(key)
+    t[key] = [0]
+
+
+def test_losing_the_turn_is_no_error(d):
+    """The revision decides."""
+    with d.edit("list", []) as items:
+        [lock] = d.locks()
+        assert d.break_lock(lock.name, token=lock.token)
+        items.append(1)
+    assert d["list"] == [1]
+
+
+def test_the_wait_for_a_turn_ends(d):
+    """The error says how to wait longer."""
+
+    def edit():
+        with pytest.raises(LockTimeout, match=r"'list'.*edit\(timeout="), d.edit("list", [], timeout=2.5):
+            pytest.fail("the block has run")
+
+    with d.edit("list", []) as items:  # for longer than the ttl of its lock
+        in_threads(edit)
+        items.append(1)
+    assert d["list"] == [1]
+
+
+@in_a_loop
+async def test_a_nested_edit_is_refused(d):
+    """A task that the block has only started may edit."""
+    refused = partial(pytest.raises, ReplidictError, match="inside another edit or a transaction")
+
+    async def add(key):
+        async with d.aio.edit(key, []) as items:
+            items.append(1)
+
+    for outer in (d.edit("a", []), d.transaction()):
+        with outer:
+            with refused(), d.sub("sub/").edit("b", []):
+                pass
+            with refused():
+                await add("b")
+    async with d.aio.edit("a", []):
+        with refused(), d.edit("b", []):
+            pass
+        with refused():
+            await add("b")
+        task = asyncio.create_task(add("a"))
+        await asyncio.sleep(0)
+    await task
+    assert d.snapshot() == {"a": [1]}
+
+
+def test_six_writers_on_three_nodes_lose_nothing_when_the_leader_is_killed():
+    """Each block runs once. The leader is one of five nodes, and has no writer that would die with it."""
+    runs = Counter()
+    halfway = threading.Event()
+
+    def write(d, writer):
+        for number in range(10):
+            with d.edit("list", []) as items:
+                runs[writer, number] += 1
+                items.append((writer, number))
+                if len(items) == 30:
+                    halfway.set()
+
+    with Cluster(5, timeout=60, options=STEADY) as nodes:
+        leader = nodes.leader()
+        followers = [d for number, d in enumerate(nodes) if number != leader]
+        writers = [partial(write, followers[writer % 3], writer) for writer in range(6)]
+        in_threads(*writers, lambda: halfway.wait(60) and nodes.kill(leader))
+        assert Counter(followers[0].get("list", linearizable=True)) == runs
+    assert list(runs.values()) == [1] * 60
