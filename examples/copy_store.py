@@ -8,6 +8,9 @@ Keys that are in the dict already are not changed. So you can interrupt the prog
 it copies what is missing. Times to live are copied, but not diskcache's tags. Entries that replidict can't store, such
 as objects of your own classes, are listed at the end, and the exit status is 1.
 
+The source must use its library's default serialization. For a `JSONDisk`, or sqlitedict's `encode` and `encode_key`,
+adapt the function that reads it. A `FanoutCache` has a cache in each of its folders: copy them one by one.
+
 All these sources contain pickles, so copy only from files that you trust.
 """
 
@@ -53,7 +56,8 @@ def main(source: Path, directory: Path, table: str | None) -> None:
     elif set(tables_of(source)) - {"Dict"}:  # from Python 3.13 on, a shelve is a database with that table
         total, entries = from_sqlitedict(source, table)
     else:
-        total, entries = from_shelve(source)
+        is_part = source.suffix in (".dat", ".dir", ".pag", ".db") and not dbm.whichdb(str(source))
+        total, entries = from_shelve(source.with_suffix("") if is_part else source)
     with ReplicatedDict[Any, Any](directory, share=True) as d:
         copied, refused = copy(entries, total, d)
     click.echo(

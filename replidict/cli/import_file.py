@@ -150,7 +150,7 @@ def _encoding(name: str) -> str:
     try:
         io.TextIOWrapper(io.BytesIO(), name)  # unlike `codecs.lookup`, this refuses codecs such as base64
     except (LookupError, ValueError):
-        raise click.BadParameter(f"{brief(name)} is no known encoding: try cp1252, cp1250 or shift_jis") from None
+        raise click.BadParameter(f"{brief(name)} is not a known encoding: try cp1252, cp1250 or shift_jis") from None
     return name
 
 
@@ -162,8 +162,8 @@ def _encoding(name: str) -> str:
     help="json, toml, env, etcd or consul.  [default: detect]",
 )  # fmt: skip
 @click.option("--key", type=utf8, metavar="COLUMN", help="Read CSV or TSV, with the keys in this column.")
-@click.option("--table", type=utf8, metavar="NAME", help="With --key: read this table of a SQLite file.")
-@click.option("--encoding", type=_encoding, metavar="NAME", help="As cp1252.  [default: UTF-8 or UTF-16]")
+@click.option("--table", type=utf8, metavar="NAME", help="Read this table of a SQLite file.")
+@click.option("--encoding", type=_encoding, metavar="NAME", help="The file's encoding, such as cp1252, if not Unicode.")
 @as_json_option
 @node_options
 def import_file(

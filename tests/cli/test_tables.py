@@ -91,7 +91,7 @@ def create(script):
         "Exported,on,Monday\n\n" + CLEAN,
         "\n" + CLEAN.replace("\nC,", "\n\n,,\n  \nC,") + ",,\n\n",
         CLEAN.replace("\nC,", "\n\ufeffsku,name,note\nC,"),
-        CLEAN.replace("\nC,", "\nSKU, Name, Note\nC,"),
+        saved(quoting=csv.QUOTE_ALL).replace('\n"C"', '\n\ufeff"sku","name","note"\r\n"C"'),
         CLEAN.replace("\n007", "\n---,----,:--:\n007"),
         saved(before=["0"]).removeprefix("0"),
         saved(before=["1"], quoting=csv.QUOTE_ALL).replace('"1"', '""', 1),
@@ -123,6 +123,8 @@ def test_every_cell_is_read_back(cells, separator):
         ("sku,count\n\ntea,4\n\nsku,3\n\n", {"sku": {"count": "3"}, "tea": {"count": "4"}}),
         ("sku,2025\ntea,3\n--,--\n", {"tea": {"2025": "3"}, "--": {"2025": "--"}}),
         ("sku\nsku\n", {"sku": {}}),
+        ("sku,a\n-,-\n", {"-": {"a": "-"}}),
+        ("sku,2025\ntea,SKU\n", {"tea": {"2025": "SKU"}}),
     ],
 )
 def test_a_row_that_resembles_a_header_is_data(data, rows):
@@ -138,15 +140,18 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         ("sku,Prices\nsku,name,price\ntea,Tea,3\n", 2),
         ("sku,2026-03-31\nCurrency,EUR\n\nsku,Amount\ntea,3\n", 4),
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
+        ("Sorted by,sku\nDate,2026-01-01\nsku,price\ntea,3\n", 3),
+        ("Sorted by,sku\n\nsku,name\n\ntea,Tea\n", 3),
+        ("sku,price\ntea,3\nSKU,Price\nmug,4\n", 3),
         ("sku,price\ntea,3\nprice,sku\n4,mug\n", 3),
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
         ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
     ],
-    ids=range(8),
+    ids=range(11),
 )
 def test_a_second_header_is_refused(data, line):
     """The first was a title or a preamble, or the file has two tables."""
-    with pytest.raises(InvalidFile, match=f"line {line}: this line looks like a header, but line 1 names"):
+    with pytest.raises(InvalidFile, match=f"line {line}: this line looks like a header, but so does line 1"):
         read(data)
 
 
@@ -166,8 +171,15 @@ def test_what_is_left_out_or_doubtful_gets_a_hint():
     hints = []
     rows = read_csv(["Prices\n,sku,price\n0,tea,3\n1,sku,4\n2,Total,7\n"], 1 << 20, "sku", hints.append)
     assert [entry.key for entry in rows] == ["tea", "sku", "Total"]
-    for hint, part in zip(hints, ["header is on line 2", "row numbers", "line 4 may be", "line 5 may be"], strict=True):
+    for hint, part in zip(
+        hints, ["header is on line 2", "row numbers", "line 4 is imported", "line 5 may be"], strict=True
+    ):
         assert part in hint
+
+
+def test_an_index_of_pandas_is_kept_unless_it_counts_the_rows():
+    """It may be data, such as zip codes."""
+    assert read(",sku\n10115,a\n1,b\n") == {"a": {"": "10115"}, "b": {"": "1"}}
 
 
 def test_a_space_within_a_name_says_nothing_of_the_cells():
@@ -190,6 +202,7 @@ def test_a_file_may_have_only_keys():
         ("id,kind\n1,tea\n2,sku\n3,mug\n", "line 2: the key's column is named only on line 3"),
         ("sku,a,a\n1,2,3\n", "line 1: 2 columns are named 'a'"),
         ('sku\ta\n1\t"Hello\n2\tTea\n3\t12"\n', "line 2: a quote opens a cell that ends on line 4"),
+        ('sku\t12"\n1\t"Hello\t\n2\t12"\n', "line 2: a quote opens a cell that ends on line 3"),
         ('sku|a\n1|"Hello\n2|12"\n', "line 2: a quote opens a cell that ends on line 3"),
         (",sku\n0,a\nMazda,b\n", "line 3: column 1 has a value, but no name"),
         (CLEAN + "\n\nD,Pot\n", "line 8: this row has 2 cells, but the header on line 1 names 3"),
@@ -292,7 +305,7 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
         ("shop.db --table users", "--table needs --key"),
         ("shop.db", "pass --table NAME and --key COLUMN. Its tables: 'users', 'broken'"),
         ("shop.db --table users --key id --encoding cp1252", "are for text files"),
-        ("- --encoding base64", "'base64' is no known encoding"),
+        ("- --encoding base64", "'base64' is not a known encoding"),
         ("- --table users --key id", "can't read standard input"),
         ("shop.db --key id --format json", "give only one"),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dbm.dumb
 import pickle
 import re
 import shelve
@@ -100,6 +101,14 @@ def test_a_source_that_is_not_there_is_an_error(name: str, tmp_path: Path) -> No
     assert done.returncode == 2
     assert "neither" in done.stderr
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_shelve_is_found_by_one_of_its_files(tmp_path: Path) -> None:
+    """`replidict import` sends people here who have given it such a file."""
+    with shelve.Shelf(dbm.dumb.open(str(tmp_path / "old"))) as shelf:
+        shelf["a"] = [1]
+    assert copy(tmp_path / "old.dat", tmp_path / "d").returncode == 0
+    assert content(tmp_path / "d") == {"a": [1]}
 
 
 def test_a_sqlitedict_is_copied(tmp_path: Path) -> None:

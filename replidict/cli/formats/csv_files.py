@@ -3,27 +3,29 @@
 The header is found by the name of the key's column, within the first `HEADER_WITHIN` lines. The separator is the one
 with which a row has that name, unless Excel's line `sep=` names it. These are the cases, with `--key sku`:
 
-| Row                                                            | Example           | It is                      |
-|----------------------------------------------------------------|-------------------|----------------------------|
-| The first that has the name, and other cells                   | `sku,price`       | the header                 |
-| Has only the name, and no row has it with other cells          | `sku`             | the header                 |
-| Above the header: narrower, or set apart by an empty row       | `Prices`          | a title, which is left out |
-| Above the header: any other                                    | `id,kind`         | refused, as it may be data |
-| Has only dashes, right below the header                        | `---,-----`       | left out                   |
-| Has the header's names again, in the same order                | `SKU,Price`       | left out                   |
-| Has the name again, and another width than the header          | `sku,price,stock` | refused as a second header |
-| Has the name again, after an empty row and above a filled one  | `sku,2026`        | refused as a second header |
-| Has the name again, and another of the header's names          | `price,sku`       | refused as a second header |
-| Has the name again and no number, although the header has one  | `sku,name`        | refused as a second header |
-| Has the name in another column and no number, as the first row | `name,sku`        | refused as a second header |
-| Any other. A key that is the name, or `Total`, gets a hint.    | `sku,3`           | data                       |
+| Row                                                             | Example           | It is                      |
+|-----------------------------------------------------------------|-------------------|----------------------------|
+| The first that has the name, and other cells                    | `sku,price`       | the header                 |
+| Has only the name, and no row has it with other cells           | `sku`             | the header                 |
+| Above the header: narrower, or set apart by an empty row        | `Prices`          | a title, and left out      |
+| Above the header: any other                                     | `id,kind`         | refused, as it may be data |
+| Has only dashes, right below the header                         | `---,-----`       | left out                   |
+| Is the header again                                             | `sku,price`       | left out                   |
+| Has the header's names in another order or case                 | `Price,SKU`       | refused as a second header |
+| Has the name, and another of the header's names                 | `sku,price,stock` | the same                   |
+| Has the name, and more or fewer cells than the header           | `sku,a,b`         | the same                   |
+| Has the name, after an empty row and right above a filled one   | `sku,2026`        | the same                   |
+| Has the name and no number, although the header has a number    | `sku,name`        | the same                   |
+| Has the name in another column and no number, and is right      | `name,sku`        | the same                   |
+| below the header or right above a row with a number             |                   |                            |
+| Any other. The name, or the key `Total`, causes a hint.         | `sku,3`           | data                       |
 
 A second header means that the first was a title or a preamble, or that the file has two tables. Only its author knows.
 
 Rules for the data:
 
-1. Empty rows and empty columns without a name are left out. So is a first column without a name that has row numbers,
-   as pandas and R write it.
+1. Empty rows and empty columns without a name are left out. pandas and R write their index as a first column without a
+   name. If that counts from 0 or 1, it is left out, too. Any other index is kept under the empty name.
 2. All rows must have the same number of cells. Otherwise a separator without quotes may have shifted some of them.
 3. Cells stay as they are. But if the header has a space after or before each separator, such spaces are not part of
    any cell.
@@ -59,10 +61,14 @@ _QUOTED = re.compile(r'"[^"]*"')
 _NUMBER = re.compile(r"[-+$€£]?[.,]?\d[\d\s.,:/%+TZeE-]*")
 """Matches a number, a date or a time."""
 
-_DASHES = re.compile(r"[:-]*--[:-]*")
-"""Matches the joined cells of a line that underlines the header, as in Markdown and the output of sqlcmd."""
+_DASHES = re.compile(r":?-+:?")
+"""Matches a cell of a line that underlines the header, as in Markdown and the output of sqlcmd."""
+
+_SUMS = {"total", "totals", "grand total", "sum"}
 
 _QUOTE_QUOTES = 'put a cell that has quotes in quotes, and double those inside it, as in "a 12"" record"'
+
+_Hint = Callable[[str], object]
 
 
 class _Row(NamedTuple):
@@ -80,12 +86,17 @@ class _Row(NamedTuple):
         return "".join(self.lines)
 
     @property
+    def next_line(self) -> int:
+        """The line below the row."""
+        return self.line + len(self.lines)
+
+    @property
     def filled(self) -> list[str]:
         """The cells that are not empty, without spaces around them."""
         return [stripped for cell in self.cells if (stripped := cell.strip())]
 
 
-def read_csv(chunks: Iterable[str], longest: int, key: str, hint: Callable[[str], object]) -> Iterator[FileEntry]:
+def read_csv(chunks: Iterable[str], longest: int, key: str, hint: _Hint) -> Iterator[FileEntry]:
     """Yield an entry for each row. `key` is the name of the column with the keys. `hint` gets remarks for the user,
     such as that a title was left out. Raises `InvalidFile`."""
     csv.field_size_limit(longest)
@@ -98,12 +109,11 @@ def read_csv(chunks: Iterable[str], longest: int, key: str, hint: Callable[[str]
         beginning[0] = "\n"
     *above, header = _up_to_header([_first_rows(beginning, separator) for separator in separators], key)
     _check_header(header, above)
-    key = name_among(header.filled, key) or key
+    key_column = name_among(header.filled, key) or key
     if any(row.filled for row in above):
         hint(f"the header is on line {header.line}, so the text above it is not imported")
-    end_of_header = header.line + len(header.lines) - 1
-    rows = _rows_below(header, chain(beginning[end_of_header:], lines))
-    yield from _entries(_data_rows(rows, header, key), header, key, hint)
+    rows = _rows_below(header, chain(beginning[header.next_line - 1 :], lines))
+    yield from _entries(_data_rows(rows, header, {key, key_column}, hint), header, key_column, hint)
 
 
 def _rows(lines: Iterable[str], first_line: int, separator: str, **dialect: Any) -> Iterator[_Row]:
@@ -180,47 +190,63 @@ def _check_header(header: _Row, above: list[_Row]) -> None:
             )
 
 
-def _data_rows(rows: Iterator[_Row], header: _Row, key: str) -> Iterator[_Row]:
-    """Yield the rows below the header that have data. Raises `InvalidFile` at a second header."""
-    folded_key = key.casefold()
+def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _Hint) -> Iterator[_Row]:
+    """Yield the rows that have data. `spellings` has the name of the key's column, as the user and the header write it.
+    Raises `InvalidFile` at a second header."""
+    name = min(spellings).casefold()
     above = header
-    end = _Row(header.separator, 0, [], [])
-    for row, below in pairwise(chain(rows, [end])):
-        text = "".join(row.cells).replace(" ", "")
-        is_left_out = not text.strip() or (above is header and _DASHES.fullmatch(text))
-        may_name_key = folded_key in "".join(row.cells).casefold()  # a quick test, which most rows fail
-        if may_name_key and len(header.filled) > 1 and folded_key in _names_in(row):
-            is_left_out = _names_in(row) == _names_in(header)
-            if not is_left_out and _is_second_header(row, above, below, header, folded_key):
+    has_hinted = False
+    for row, below in pairwise(chain(rows, [_Row(header.separator, 0, [], [])])):
+        if above is header and "---" in row.text and all(map(_DASHES.fullmatch, row.filled)):
+            hint(f"line {row.line} has only dashes, so it is not imported")
+            continue
+        if name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
+            if _is_repeated(header, row):
+                continue
+            if _is_second_header(row, above, below, header, spellings):
                 raise InvalidFile(
-                    f"this line looks like a header, but line {header.line} names the column {brief(key)}, too. Remove "
-                    "the lines above the real header, or split the file. If this line is data, rename that column",
+                    f"this line looks like a header, but so does line {header.line}. Remove the lines above the real "
+                    "header, or split the file. If this line is data, give the key's column another name",
                     row.line,
                 )
-        if not is_left_out:
-            yield row
+            if not has_hinted and name in map(str.casefold, row.filled):
+                hint(f"line {row.line:,} is imported as data, although it has the name of the key's column")
+                has_hinted = True
+        yield row
         above = row
 
 
+def _is_repeated(header: _Row, row: _Row) -> bool:
+    """Whether this row is the header again, as in files that were joined. Each may have had a byte order mark."""
+    return row.text.removeprefix("\ufeff").strip() == header.text.strip() or _names_in(row) == _names_in(header)
+
+
 def _names_in(row: _Row) -> list[str]:
-    """Return the cells as they are compared with a header. Files that were joined may each have a byte order mark."""
-    names = [cell.removeprefix("\ufeff").strip().casefold() for cell in row.cells]
+    """Return the cells up to the last one that is not empty, without spaces around them."""
+    names = [cell.strip() for cell in row.cells]
     while not names[-1]:
         names.pop()
     return names
 
 
-def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, key: str) -> bool:
-    """Whether a row that has the name of the key's column is not data (see the table of cases)."""
+def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellings: set[str]) -> bool:
+    """Whether a row is a header, by the table of cases. `above` and `below` are the nearest rows that are not empty."""
+    if sorted(map(str.casefold, row.filled)) == sorted(map(str.casefold, header.filled)):
+        return True
     names = _names_in(row)
     header_names = _names_in(header)
-    has_other_width = not len(names) <= len(header_names) <= len(row.cells)
-    begins_block = not above.filled and bool(below.filled)
-    shared_names = set(filter(None, names)) & set(header_names)
-    if has_other_width or begins_block or len(shared_names) > 1:
+    column = next((index for index, name in enumerate(names) if name in spellings), None)
+    if column is None:
+        return False
+    shares_another_name = not spellings.issuperset(set(row.filled) & set(header.filled))
+    has_other_width = len(names) > len(header_names) or len(row.cells) < len(header_names)
+    begins_block = above.next_line < row.line and row.next_line == below.line
+    if shares_another_name or has_other_width or begins_block:
         return True
-    is_in_other_column = names.index(key) != header_names.index(key)
-    return not _has_number(row) and (_has_number(header) or (above is header and is_in_other_column))
+    if _has_number(row):
+        return False
+    is_in_other_column = header_names[column] not in spellings
+    return _has_number(header) or (is_in_other_column and (above is header or _has_number(below)))
 
 
 def _has_number(row: _Row) -> bool:
@@ -231,24 +257,28 @@ def _has_number(row: _Row) -> bool:
 
 
 def _rows_below(header: _Row, lines: Iterator[str]) -> Iterator[_Row]:
-    """Yield all rows below the header. Raises `InvalidFile` if quotes may have merged some (rule 4)."""
+    """Yield the rows below the header that are not empty. Raises `InvalidFile` if quotes may have merged some (rule
+    4)."""
     separator = header.separator
-    may_lack_quoting = separator in "\t|" and '"' not in header.text
+    has_quoted_name = any(cell.startswith('"') for cell in header.text.split(separator))
+    may_lack_quoting = separator in "\t|" and len(header.filled) > 1 and not has_quoted_name
     has_spaces = _has_spaces(header, f"{separator} ")
-    for row in _rows(lines, header.line + len(header.lines), separator, skipinitialspace=has_spaces, strict=True):
-        if may_lack_quoting and len(row.lines) > 1 and _are_whole_rows(row.lines, header):
-            last_line = row.line + len(row.lines) - 1
+    for row in _rows(lines, header.next_line, separator, skipinitialspace=has_spaces, strict=True):
+        if may_lack_quoting and len(row.lines) > 1 and all(_is_whole_row(line, header) for line in row.lines):
             raise InvalidFile(
-                f"a quote opens a cell that ends on line {last_line:,}, but each of these lines looks like a row. If "
-                f"they are rows, {_QUOTE_QUOTES}. If they are one cell, save the file with commas",
+                f"a quote opens a cell that ends on line {row.next_line - 1:,}, but each of these lines looks like a "
+                f"row. If they are rows, {_QUOTE_QUOTES}. If they are one cell, save the file with commas",
                 row.line,
             )
-        yield row
+        if "".join(row.cells).strip():
+            yield row
 
 
-def _are_whole_rows(lines: list[str], header: _Row) -> bool:
-    widths = {line.count(header.separator) + 1 for line in lines if line.strip("\r\n")}
-    return widths == {len(header.cells)} and len(header.cells) > 1
+def _is_whole_row(line: str, header: _Row) -> bool:
+    """Whether a line is empty, or has a cell for each name if its quotes are taken for text."""
+    cells = line.split(header.separator)
+    width = len(_names_in(header))
+    return not line.strip() or (len(cells) >= width and not "".join(cells[width:]).strip())
 
 
 def _has_spaces(header: _Row, spaced: str) -> bool:
@@ -257,34 +287,35 @@ def _has_spaces(header: _Row, spaced: str) -> bool:
     return header.separator != " " and 0 < len(header.filled) - 1 <= spaces
 
 
-def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: Callable[[str], object]) -> Iterator[FileEntry]:
-    names = header.cells[: len(_names_in(header))]
-    unnamed = [index for index, name in enumerate(names) if not name]
+def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Iterator[FileEntry]:
+    """Yield an entry for each row of data. Raises `InvalidFile`."""
+    if (first := next(rows, None)) is None:
+        return
+    names = _names_in(header)
+    index = "" if names[0] else first.cells[0].strip()
+    has_row_numbers = index in ("0", "1")
+    keeps_index = bool(index) and not has_row_numbers
+    if has_row_numbers:
+        hint("the first column has no name, and seems to have row numbers, so it is not imported")
+    left_out = [column for column, name in enumerate(names) if not name and (column > 0 or not keeps_index)]
+    kept = {name: column for column, name in enumerate(names) if column not in left_out}
     is_padded = _has_spaces(header, f" {header.separator}")
-    doubtful_keys = {key.casefold(), "total", "totals", "grand total", "sum"}
-    width = 0
-    for row in rows:
+    for row in chain([first], rows):
         cells = row.cells
         if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
             raise _wrong_width(row, f"the header on line {header.line} names {len(names)}")
-        if not width and unnamed[:1] == [0] and cells[0].strip().isdecimal():
-            hint("the first column has no name, so its row numbers are not imported")
-        if width and len(cells) != width:
-            raise _wrong_width(row, f"the rows above have {width}")
-        width = len(cells)
-        for index in unnamed:
-            cell = cells[index].strip()
-            if cell and not (index == 0 and cell.isdecimal()):
-                why = f"column {index + 1} has a value, but no name: give it one on line {header.line}"
+        if len(cells) != len(first.cells):
+            raise _wrong_width(row, f"the rows above have {len(first.cells)}")
+        for column in left_out:
+            cell = cells[column].strip()
+            if cell and not (column == 0 and has_row_numbers and cell.isdecimal()):
+                why = f"column {column + 1} has a value, but no name: give it one on line {header.line}"
                 raise InvalidFile(why, row.line)
-        if is_padded:
-            cells = [cell.rstrip(" ") for cell in cells]
-        values = dict(zip(names, cells, strict=False))
-        values.pop("", None)
+        values = {name: cells[column].rstrip(" ") if is_padded else cells[column] for name, column in kept.items()}
         if not values[key].strip():
             raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", row.line)
-        if values[key].casefold() in doubtful_keys:
-            hint(f"line {row.line:,} may be a header or a sum, but is imported under the key {brief(values[key])}")
+        if values[key].casefold() in _SUMS:
+            hint(f"line {row.line:,} may be a sum of other rows, but is imported under the key {brief(values[key])}")
         yield FileEntry(row.line, values.pop(key), values)
 
 

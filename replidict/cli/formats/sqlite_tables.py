@@ -9,7 +9,7 @@ import json
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -74,6 +74,10 @@ def _columns_of(db: Database, table: str) -> list[str]:
     return [column["name"] for column in db.query("SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1", [table])]
 
 
+def _has_exported_columns(db: Database, table: str) -> bool:
+    return set(_columns_of(db, table)).issuperset(COLUMNS)
+
+
 def _refuse_pickles(db: Database, table: str) -> None:
     """Raise `InvalidFile` if this is the table of a diskcache, a shelve or a sqlitedict."""
     columns = _columns_of(db, table)
@@ -92,20 +96,20 @@ class SourceTable:
         """`key` is the column with the keys. An export needs neither that nor `name`. Raises `InvalidFile` or
         `sqlite3.Error`."""
         tables = [*db.table_names(), *db.view_names()]
-        if name is None and set(_columns_of(db, TABLE)).issuperset(COLUMNS):
+        if name is None and _has_exported_columns(db, TABLE):
             name = TABLE
         if name is None:
             for table in db.table_names():
-                _refuse_pickles(db, table)
+                with suppress(sqlite3.OperationalError):  # a virtual table, whose module is missing
+                    _refuse_pickles(db, table)
             listed = ", ".join(map(brief, tables)) or "none"
             raise InvalidFile(f"this is an SQLite database: pass --table NAME and --key COLUMN. Its tables: {listed}")
         name = _existing("table", name, tables)
         _refuse_pickles(db, name)
-        columns = _columns_of(db, name)
-        has_exported_columns = set(columns).issuperset(COLUMNS)
+        has_exported_columns = _has_exported_columns(db, name)
         if key is None and not has_exported_columns:
             raise InvalidFile(f"--table needs --key COLUMN: name the column of {brief(name)} that has the keys")
-        self._key = _existing("column", key or "key", columns)
+        self._key = _existing("column", key or "key", _columns_of(db, name))
         self._is_export = has_exported_columns and self._key == "key"
         self._table = db[name]
         self._count = self._table.count
