@@ -507,8 +507,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         except Exception:  # noqa: BLE001 -- the next line tries again
             pass
         # A subclass expects its own `set`. After an unconfirmed read, `set` makes a stricter check.
-        is_plain = type(self).set is ReplicatedDict.set and self._core.copy.unconfirmed_reads is None
-        if self._warned.reads_to_check > 0 and is_plain:
+        if (
+            self._warned.reads_to_check > 0
+            and type(self).set is ReplicatedDict.set
+            and self._core.copy.unconfirmed_reads is None
+        ):
             note_update(self._warned, sys._getframe().f_back, key, item.revision)
         return self._decode_slowly(key, item.value)  # type: ignore[no-any-return]
 
