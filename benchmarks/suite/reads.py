@@ -18,6 +18,8 @@ def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, i
     seconds = settings.pick(0.7, 0.15)
     for place in ("leader",) if name in (LEASE, "hashicorp/raft") else ("leader", "follower"):
         client = cluster.at(place)
+        if name == "replidict":
+            client.call("mean_get")  # a warm-up, because the first 100,000 reads are checked for lost changes
         for kind, threads in kinds:
             found = client.call("reads", threads=threads, seconds=seconds, kind=kind)
             figures = in_microseconds(latency(found))

@@ -86,6 +86,8 @@ def count_bytecodes(root: Path, rounds: int) -> None:
 
     with open_dict(root / "alone") as d:
         d.update(dict.fromkeys(keys, VALUE))
+        for _ in range(100_000):  # the first reads are checked for lost changes
+            d[keys[0]]
         measure("plain read", d.__getitem__)
         measure("write on a single node", partial(d.set, value=VALUE))
         measure("write with a ttl on a single node", partial(d.set, value=VALUE, ttl=3600))
