@@ -1,0 +1,145 @@
+"""Runs an earlier release's own tests of the public API against the present code.
+
+    python -m tools.released_tests 0.8.0 [ARGUMENTS FOR PYTEST]
+
+The tests' imports are mapped to the present modules. Warnings don't count. The command fails if a test fails that
+`released_tests.toml` doesn't explain.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import importlib
+import importlib.util
+import io
+import json
+import re
+import subprocess
+import sys
+import tarfile
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from functools import cache
+from pathlib import Path
+
+from tests.compat.old_release import COMMITS, ROOT
+from tests.support.tar_files import extract
+
+PARTS = ["tests", "docs", "examples", "stubs", "README.md", "pyproject.toml"]
+PUBLIC = [
+    "tests/api", "tests/aio", "tests/http", "tests/contrib", "tests/testing", "tests/command", "tests/cli",
+    "tests/operations", "tests/calls", "tests/schedules", "tests/docs/test_pages.py",
+]  # fmt: skip
+"""The tests of what programs use. No release has all of these folders."""
+
+EXPLAINED = Path(__file__).with_suffix(".toml")
+
+
+def git(*arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT)
+
+
+def module_of(path: str) -> str:
+    return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def moved_modules(commit: str) -> dict[str, str]:
+    """Return the present name of each module that has moved since this commit."""
+    renames = git("diff", "--name-status", "--find-renames=20%", "--diff-filter=R", commit, "--", "replidict/*.py")
+    pairs = (line.split("\t")[1:] for line in renames.decode().splitlines())
+    return {module_of(old): module_of(new) for old, new in pairs if not old.endswith("__init__.py")}
+
+
+@cache
+def definitions() -> dict[str, list[str]]:
+    """Return the present modules that define each name."""
+    found: dict[str, list[str]] = {}
+    for path in (ROOT / "replidict").rglob("*.py"):
+        for name in re.findall(r"^(?:class |def |(?=\w+(?::.*)? = ))(\w+)", path.read_text(), re.MULTILINE):
+            found.setdefault(name, []).append(module_of(path.relative_to(ROOT).as_posix()))
+    return found
+
+
+def can_import(module: str, name: str) -> bool:
+    try:
+        return hasattr(importlib.import_module(module), name) or bool(importlib.import_module(f"{module}.{name}"))
+    except ImportError:
+        return False
+
+
+def mapped_import(module: str, alias: ast.alias, moved: dict[str, str]) -> str:
+    """Return a statement for one name of `from module import ...`. If an internal name is gone, it gets a placeholder,
+    so that only the tests that use it fail."""
+    known_as = alias.asname or alias.name
+    if submodule := moved.get(f"{module}.{alias.name}"):
+        return f"import {submodule} as {known_as}"
+    for home in (module, *definitions().get(alias.name, ())):
+        if can_import(home, alias.name):
+            return f"from {home} import {alias.name} as {known_as}"
+    return f"{known_as} = type('{alias.name} is gone', (), {{}})"
+
+
+def mapped(source: str, moved: dict[str, str]) -> str:
+    """Return the source with the present names of internal modules, in imports and in strings."""
+    names = "|".join(map(re.escape, sorted(moved, key=len, reverse=True)))
+    source = re.sub(rf"\b({names})\b", lambda name: moved.get(name[0], ""), source)
+    lines = source.split("\n")
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("replidict."):
+            statements = [mapped_import(node.module, alias, moved) for alias in node.names]
+            padding = [""] * (node.end_lineno - node.lineno)  # keeps the line numbers
+            lines[node.lineno - 1 : node.end_lineno] = [" " * node.col_offset + "; ".join(statements), *padding]
+    return "\n".join(lines)
+
+
+def unpack(release: str, tree: Path) -> None:
+    with tarfile.open(fileobj=io.BytesIO(git("archive", COMMITS[release], *PARTS))) as tar:
+        extract(tar, tree)
+    moved = moved_modules(COMMITS[release])
+    for path in (tree / "tests").rglob("*.py"):
+        path.write_text(mapped(path.read_text(), moved))
+    # A test that fails in its set-up leaves files open, and the check for leaks would wait a minute for each.
+    conftest = tree / "tests" / "conftest.py"
+    conftest.write_text(conftest.read_text().replace("(autouse=True)\ndef no_leaks", "\ndef no_leaks"))
+    for name in (".venv", "replidict"):
+        (tree / name).symlink_to(ROOT / name)
+
+
+def failures(tree: Path, arguments: list[str]) -> list[str]:
+    """Run pytest, and return the ids of the tests that have failed."""
+    folders = [] if any(each.startswith("tests/") for each in arguments) else PUBLIC
+    command = [sys.executable, "-m", "pytest", "-m", "not slow", "--continue-on-collection-errors", "--tb=short"]
+    command += ["-W", "default::UserWarning"]  # a new warning is allowed, and must not hide the rest of its test
+    command += ["--numprocesses=3", "--dist=loadfile", *(each for each in folders if (tree / each).exists())]
+    status = subprocess.run([*command, *arguments], cwd=tree, check=False).returncode
+    if status not in (0, 1):
+        raise SystemExit(f"pytest could not run the tests, and exited with {status}")
+    return sorted(json.loads((tree / ".pytest_cache/v/cache/lastfailed").read_text())) if status else []
+
+
+def explained(release: str) -> Iterator[str]:
+    """Yield the patterns of the tests that may fail."""
+    for entry in tomllib.loads(EXPLAINED.read_text())["failure"]:
+        if release in entry["releases"]:
+            yield from entry["tests"]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tools.released_tests", description=__doc__.partition("\n")[0])
+    parser.add_argument("release", choices=COMMITS)
+    options, for_pytest = parser.parse_known_args()
+    with tempfile.TemporaryDirectory(prefix="replidict-released-") as folder:
+        unpack(options.release, Path(folder))
+        failed = failures(Path(folder), for_pytest)
+    patterns = list(explained(options.release))
+    unexplained = [test for test in failed if not any(fnmatchcase(test.partition("[")[0], each) for each in patterns)]
+    print(f"{len(failed)} tests failed, of which {EXPLAINED.name} doesn't explain {len(unexplained)}")
+    print(*unexplained, sep="\n")
+    return bool(unexplained)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
