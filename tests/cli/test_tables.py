@@ -142,12 +142,13 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
         ("sku,2026-03-31\nCurrency,EUR\nsku,Amount\ntea,3\n", 3),
         ("Sorted by,sku\nDate,2026-01-01\nsku,price\ntea,3\n", 3),
         ("Sorted by,sku\n\nsku,name\n\ntea,Tea\n", 3),
+        ("sku,a,b\ntea,3,4\n\ufeffsku,b,a\nmug,4,3\n", 3),
         ("sku,price\ntea,3\nSKU,Price\nmug,4\n", 3),
         ("sku,price\ntea,3\nprice,sku\n4,mug\n", 3),
         ("sku,name,price\ntea,Tea,3\nsku,name,stock\nmug,Mug,4\n", 3),
         ("sku,price\n" + "tea,3\n" * 200 + "\nsku,2026\nmug,4\n", 203),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_a_second_header_is_refused(data, line):
     """The first was a title or a preamble, or the file has two tables."""

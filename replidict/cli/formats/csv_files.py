@@ -1,31 +1,37 @@
 """Reads CSV and TSV files, as spreadsheets and people save them.
 
 The header is found by the name of the key's column, within the first `HEADER_WITHIN` lines. The separator is the one
-with which a row has that name, unless Excel's line `sep=` names it. These are the cases, with `--key sku`:
+with which a row has that name, unless Excel's line `sep=` names it. The first case that fits a row counts. The
+examples are for `--key sku`:
 
-| Row                                                             | Example           | It is                      |
-|-----------------------------------------------------------------|-------------------|----------------------------|
-| The first that has the name, and other cells                    | `sku,price`       | the header                 |
-| Has only the name, and no row has it with other cells           | `sku`             | the header                 |
-| Above the header: narrower, or set apart by an empty row        | `Prices`          | a title, and left out      |
-| Above the header: any other                                     | `id,kind`         | refused, as it may be data |
-| Has only dashes, right below the header                         | `---,-----`       | left out                   |
-| Is the header again                                             | `sku,price`       | left out                   |
-| Has the header's names in another order or case                 | `Price,SKU`       | refused as a second header |
-| Has the name, and another of the header's names                 | `sku,price,stock` | the same                   |
-| Has the name, and more or fewer cells than the header           | `sku,a,b`         | the same                   |
-| Has the name, after an empty row and right above a filled one   | `sku,2026`        | the same                   |
-| Has the name and no number, although the header has a number    | `sku,name`        | the same                   |
-| Has the name in another column and no number, and is right      | `name,sku`        | the same                   |
-| below the header or right above a row with a number             |                   |                            |
-| Any other. The name, or the key `Total`, causes a hint.         | `sku,3`           | data                       |
+| Row                                                           | Example           | It is                 |
+|---------------------------------------------------------------|-------------------|-----------------------|
+| The first that has the name, and other cells                  | `sku,price`       | the header            |
+| Has only the name, and no row has it with other cells         | `sku`             | the header            |
+| Above the header: narrower, or set apart by an empty row      | `Prices`          | a title: left out     |
+| Above the header: any other                                   | `id,kind`         | perhaps data: refused |
+| Right below the header: only dashes, with three in a row      | `---,-----`       | left out              |
+| Below a header that has only the name                         | `sku`             | data                  |
+| Is the header again                                           | `sku,price`       | left out              |
+| Has the header's names in another order or case               | `Price,SKU`       | a second header       |
+| Has the name, and another of the header's names               | `sku,price,stock` | a second header       |
+| Has the name, and more or fewer cells than the header         | `sku,a,b`         | a second header       |
+| Has the name, after an empty row and right above a filled one | `sku,2026`        | a second header       |
+| Has the name and a number                                     | `sku,3`           | data, with a hint     |
+| Has the name, below a header with a number                    | `sku,name`        | a second header       |
+| Has the name in another column, right below the header        | `name,sku`        | a second header       |
+| Has the name in another column, above a row with a number     | `name,sku`        | a second header       |
+| Has the name, or the key `Total`                              | `Total,7`         | data, with a hint     |
+| Any other                                                     | `tea,3`           | data                  |
 
-A second header means that the first was a title or a preamble, or that the file has two tables. Only its author knows.
+A second header is refused. Either the first was a title or a preamble, or the file has two tables, and only its author
+knows which.
 
 Rules for the data:
 
 1. Empty rows and empty columns without a name are left out. pandas and R write their index as a first column without a
-   name. If that counts from 0 or 1, it is left out, too. Any other index is kept under the empty name.
+   name. If that begins with 0 or 1, it must have only whole numbers, and is left out. Any other index is kept under
+   the empty name.
 2. All rows must have the same number of cells. Otherwise a separator without quotes may have shifted some of them.
 3. Cells stay as they are. But if the header has a space after or before each separator, such spaces are not part of
    any cell.
@@ -201,7 +207,7 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
             hint(f"line {row.line} has only dashes, so it is not imported")
             continue
         if name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
-            if _is_repeated(header, row):
+            if _names_in(row) == _names_in(header):
                 continue
             if _is_second_header(row, above, below, header, spellings):
                 raise InvalidFile(
@@ -214,11 +220,6 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
                 has_hinted = True
         yield row
         above = row
-
-
-def _is_repeated(header: _Row, row: _Row) -> bool:
-    """Whether this row is the header again, as in files that were joined. Each may have had a byte order mark."""
-    return row.text.removeprefix("\ufeff").strip() == header.text.strip() or _names_in(row) == _names_in(header)
 
 
 def _names_in(row: _Row) -> list[str]:
@@ -263,6 +264,7 @@ def _rows_below(header: _Row, lines: Iterator[str]) -> Iterator[_Row]:
     has_quoted_name = any(cell.startswith('"') for cell in header.text.split(separator))
     may_lack_quoting = separator in "\t|" and len(header.filled) > 1 and not has_quoted_name
     has_spaces = _has_spaces(header, f"{separator} ")
+    lines = (line.removeprefix("\ufeff") for line in lines)  # files that were joined may each have a byte order mark
     for row in _rows(lines, header.next_line, separator, skipinitialspace=has_spaces, strict=True):
         if may_lack_quoting and len(row.lines) > 1 and all(_is_whole_row(line, header) for line in row.lines):
             raise InvalidFile(
