@@ -595,7 +595,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         async def listen() -> Listener:
             watch = Watch[K, V](self._driver, key, prefix, after=None, snapshot=True, resync=True)
-            return await Listener(core, watch, callback)._start(snapshot)
+            return await Listener(core, watch, callback, snapshot)._start()
 
         return Taking("on_change", listen)
 

@@ -24,13 +24,13 @@ class Listener(BaseListener):
 
     _watch: Watch[Any, Any]
 
-    async def _start(self, snapshot: bool) -> Self:
+    async def _start(self) -> Self:
         try:
             first = await self._watch.next(self._timeout)
         except BaseException:
             self._watch.close()
             raise
-        events = self._first_events(first, snapshot)
+        events = self._first_events(first)
         self._task = asyncio.create_task(self._run(events), name="on_change")
         self._task.add_done_callback(self._forget)  # the task may be cancelled before it begins
         _listeners.add(self)

@@ -34,8 +34,11 @@ class BaseListener(Unpicklable):
 
     _instead = "open the directory there with share=True, and call on_change() there"
 
-    def __init__(self, core: DictCore[Any, Any], watch: BaseWatch[Any, Any], callback: Callback) -> None:
+    def __init__(
+        self, core: DictCore[Any, Any], watch: BaseWatch[Any, Any], callback: Callback, snapshot: bool
+    ) -> None:
         watch._reader.leave_encoded()
+        watch._reader.shows_snapshots = snapshot
         self._watch = watch
         self._callback = callback
         self._copy = core.copy
@@ -47,10 +50,10 @@ class BaseListener(Unpicklable):
     def _is_over(self) -> bool:
         return self._watch._reader.cursor.closed or self._copy.failure is not None
 
-    def _first_events(self, first: Change[Any, Any] | None, snapshot: bool) -> Iterator[Event[Any, Any]]:
+    def _first_events(self, first: Change[Any, Any] | None) -> Iterator[Event[Any, Any]]:
         """Return the events to report of the first snapshot, which is None if it has not arrived yet (rule 3)."""
         if first is not None:
-            if snapshot:
+            if self._watch._reader.shows_snapshots:
                 return self._events(first)
             self._known = {event.key: event for event in first.events}
         return iter(())
@@ -116,8 +119,8 @@ class Listener(BaseListener):
     """
 
     def __init__(self, core: DictCore[Any, Any], watch: Watch[Any, Any], callback: Callback, snapshot: bool) -> None:
-        super().__init__(core, watch, callback)
-        events = self._first_events(watch.next(0), snapshot)
+        super().__init__(core, watch, callback, snapshot)
+        events = self._first_events(watch.next(0))
         self._thread = threading.Thread(target=self._run, args=(watch, events), name="on_change", daemon=True)
         self._thread.start()
 

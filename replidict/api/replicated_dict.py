@@ -1623,6 +1623,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             key: The key to listen to; by default all keys.
             prefix: The prefix of the str keys to listen to, or None for all keys.
             snapshot: Begin with a "set" event for each key that exists. `on_change` doesn't wait for those calls.
+                They are made even without this, if the present values can't be had in time.
 
         Returns:
             A `Listener`, with `close`. It goes on even if you don't keep it.

@@ -219,6 +219,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._interest = interest
         self._resync = resync
         self._keyspace = core.keyspace
+        self.shows_snapshots = True
+        """Whether the program gets to see a snapshot, which then counts for `UnconfirmedReads`."""
         self._phase = _WatchPhase.SNAPSHOT if snapshot else _WatchPhase.CHANGES
         self._look_call: Call[None] | None = None
         """The pending call of `look`, or None."""
@@ -453,6 +455,11 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
         events = []
+        if self.shows_snapshots and (reads := self._copy.unconfirmed_reads) is not None:
+            if self._interest.encoded is None:
+                reads.note_prefix(self._interest.prefix or "")
+            else:
+                reads.note_key(canonical_key(self._interest.encoded))
         if self._interest.key is None:  # the token's rights may have been unknown when the watch was opened
             self._keyspace.warn_if_unreadable(self._interest.prefix or "")
         for where, item in items:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
 
@@ -106,6 +107,18 @@ def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
         errors = errors_of([lambda: asyncio.run(write()), lambda: jobs.remove_job("job")])
         assert [type(error) for error in errors] == [TransactionConflict, type(None)]
         assert d["users"] == ["ann"] and "apscheduler/job" not in d
+
+
+def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
+    """Every listener takes a snapshot, but only one with `snapshot=True` shows it."""
+    keys = ["watched/1", "heard", "not heard"]
+    with first_up(tmp_path, dict.fromkeys(keys, "new")) as (d, errors_of):
+        with d.sub("watched/").watch(snapshot=True) as watch:
+            assert not watch.next(0).events
+        d.on_change(id, "heard", snapshot=True).close()
+        d.on_change(id, "not heard").close()
+        errors = errors_of([partial(d.set, key, "mine") for key in keys])
+        assert [type(error) for error in errors] == [TransactionConflict, TransactionConflict, type(None)]
 
 
 def test_a_program_does_not_conflict_with_its_own_write(tmp_path, monkeypatch):
