@@ -423,7 +423,8 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
     keyspace.warned.once(
         ("separator", frame.f_code, frame.f_lineno),
         f"the prefix {brief(prefix)} doesn't end with a separator, so its sub-dict also has the keys under "
-        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}, and move any existing keys there",
+        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}, and move its existing keys there "
+        "one by one. Don't clear() the old sub-dict, which also has the moved keys",
     )
 
 

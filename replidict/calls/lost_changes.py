@@ -9,6 +9,8 @@ Rules:
    each statement is examined once.
 2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
    that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
+   A caller that is written in C has no bytecode, so it is taken to return the value. If it also keeps the value, as
+   `lru_cache(d.get)` does, the warning is only right in that the change doesn't reach the dict.
 3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
    is unchanged. If that fails, it warns, and then overwrites the key as it always has.
 """
@@ -120,10 +122,7 @@ def _use_edit(keyspace: Keyspace, codec: ValueCodec, key: object) -> str:
 
 def _mapping(keyspace: Keyspace, codec: ValueCodec) -> str:
     """Return an expression for a dict or a sub-dict, if the whole dict is called `d`."""
-    if not keyspace.prefix:
-        return "d"
-    kind = "" if codec.converter is None else f", type={codec.converter.name}"
-    return f"d.sub({brief(keyspace.prefix)}{kind})"
+    return f"d.sub({brief(keyspace.prefix)}{codec.arguments()})" if keyspace.prefix else "d"
 
 
 def _receiver() -> FrameType | None:

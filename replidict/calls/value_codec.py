@@ -106,6 +106,13 @@ class ValueCodec:
             )
         return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown, self._reads)
 
+    def arguments(self) -> str:
+        """Return the arguments with which `sub` makes a view with this codec, as code, each after a comma."""
+        if self.converter is None:
+            return ""
+        given = {"type": self.converter.name, "exact": self._exact, "keep_unknown": self._keep_unknown}
+        return "".join(f", {name}={value}" for name, value in given.items() if value is not None)
+
     def for_serving(self) -> ValueCodec:
         """Return a codec without a type, for a process that reads values only to answer clients. Unless the program has
         its own codec, no value that a token has stored can hold that process up (see `decode_untrusted`)."""

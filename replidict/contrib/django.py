@@ -381,7 +381,7 @@ class ReplidictCache(BaseCache):
             elif not alias._limited and alias.key_func is not default_key_func:
                 warnings.warn(
                     "MAX_ENTRIES evicts nothing, because KEY_FUNCTION doesn't tell this cache's entries from those of "
-                    'an alias without a limit: give this cache OPTIONS = {"prefix": "pages/"}',
+                    'an alias without a limit: give this cache OPTIONS = {"prefix": "pages/"}. ' + MOVE_DATA,
                     stacklevel=1,
                 )
                 spared.append(own)

@@ -50,7 +50,7 @@ def warn_if_remote(location: object, what: str, advice: str) -> None:
 def warn_of_remote_directory(path: object) -> None:
     """Like `warn_if_remote`, for a node's directory. That may be named after the node's address."""
     if not re.match(r"([^:@]*|\[.*\]):\d{1,5}/", str(path)):
-        warn_if_remote(path, "the directory", "to use a dict on another machine, connect to its node")
+        warn_if_remote(path, "the directory", f"to use a dict on another machine, connect to its node. {MOVE_DATA}")
 
 
 def warn_of_remote_file(path: object) -> None:

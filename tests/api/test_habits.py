@@ -44,8 +44,8 @@ def test_a_prefix_without_its_separator(d, prefixes, warned, where):
 
 
 def test_the_advice_to_add_a_separator_mentions_the_existing_keys(d):
-    """The new prefix would hide them."""
-    with pytest.warns(UserWarning, match="write 'user_sessions/', and move any existing keys there"):
+    """The new prefix would hide them. It is under the old one, so clearing that would delete the moved keys, too."""
+    with pytest.warns(UserWarning, match="write 'user_sessions/', and move its existing keys there one by one"):
         d.sub("user_sessions")
 
 

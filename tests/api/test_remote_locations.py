@@ -32,6 +32,12 @@ def test_the_forms_of_other_tools_look_remote(location):
     assert "sesame" not in str(warned[0].message)
 
 
+def test_the_advice_mentions_the_existing_data():
+    """A released program has kept its data at the local path."""
+    with pytest.warns(UserWarning, match="move the existing data"):
+        warn_of_remote_directory("me@vault:dict")
+
+
 def test_a_number_that_is_too_long_for_a_port_looks_remote():
     """It names a bucket, so the directory is not named after a node's address."""
     with pytest.warns(UserWarning, match="looks remote"):

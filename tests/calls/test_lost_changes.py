@@ -193,6 +193,15 @@ def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
     assert d["a/tags"] == {"tags": ["x"] * 3} and d.ttl("a/tags") is not None
 
 
+def test_the_advice_keeps_the_options_of_a_view(d):
+    """Without them, the edit would drop the fields that the class doesn't know."""
+    d["a/tags"] = {"tags": [], "newer": 1}
+    [warning] = warnings_of("d['tags'].tags.append('x')", d.sub("a/", type=Account, exact=True, keep_unknown=True))
+    advice = str(warning.message).split("`")[1]
+    exec(f"{advice} value.tags.append('x')", {"d": d, "Account": Account})
+    assert d["a/tags"] == {"tags": ["x"], "newer": 1} and "exact=True" in advice
+
+
 def test_as_an_error_it_is_raised_every_time(d):
     """The read doesn't take it for a failure to decode."""
     for _ in range(2):

@@ -83,7 +83,7 @@ def place_at(location: str | os.PathLike[str]) -> ArchivePlace:
     if not isinstance(location, str | os.PathLike) or not os.fspath(location):
         raise ValueError(f"an archive must be given as the path of a folder, or as a URL such as {_EXAMPLES}")
     if not is_url(location):
-        warn_if_remote(location, "the archive", f"give a URL such as {_EXAMPLES}")
+        warn_if_remote(location, "the archive", f"give a URL such as {_EXAMPLES}. {MOVE_DATA}")
         return Folder(expand_home(location).absolute())
     url = os.fsdecode(location)
     if url.startswith("file://"):
