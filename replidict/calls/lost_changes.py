@@ -9,8 +9,7 @@ Rules:
    each statement is examined once.
 2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
    that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
-   A caller that is written in C has no bytecode, so it is taken to return the value. If it also keeps the value, as
-   `lru_cache(d.get)` does, the warning is only right in that the change doesn't reach the dict.
+   That includes a caller without bytecode, such as `lru_cache(d.get)`, so the statement must call the read by its name.
 3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
    is unchanged. If that fails, it warns, and then overwrites the key as it always has.
 """
@@ -100,11 +99,11 @@ def warn_of_lost_update(keyspace: Keyspace, codec: ValueCodec, key: object) -> N
 
 def warn_if_changed(warned: Warned, key: object, value: Any, advice: Callable[[], str]) -> bool:
     """Warn if the statement that is reading this value changes it, and return whether it does."""
-    frame = _receiver()
+    frame, method = _receiver()
     if frame is None:
         return False
     statement = _statement_of(frame)
-    if statement.is_harmless or not _changes(statement.uses, value):
+    if statement.is_harmless or not _changes(statement.uses, value) or not _is_calling(frame, method):
         return False
     shown = brief(key)
     # A statement in a loop would otherwise give another message for each key.
@@ -125,18 +124,21 @@ def _mapping(keyspace: Keyspace, codec: ValueCodec) -> str:
     return f"d.sub({brief(keyspace.prefix)}{codec.arguments()})" if keyspace.prefix else "d"
 
 
-def _receiver() -> FrameType | None:
-    """Return the program's frame that gets the value, or None if this package uses the value itself."""
+def _receiver() -> tuple[FrameType | None, str]:
+    """Return the program's frame that gets the value, or None if this package uses the value itself. Also return the
+    name of the method through which the program has entered the package."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_globals.get("__name__") == __name__:
         frame = frame.f_back
     assert frame is not None
+    method = frame.f_code.co_name
     frame = frame.f_back  # leave the function that has asked for the check
     while frame is not None and is_library(frame):
         if _statement_of(frame).uses != _RETURN:
-            return None
+            return None, method
+        method = frame.f_code.co_name
         frame = frame.f_back
-    return frame
+    return frame, method
 
 
 # -- what a statement does to a value ----------------------------------------------------------------------------------
@@ -255,6 +257,19 @@ def _is_augmented(code: CodeType, offset: int) -> bool:
     instructions = _instructions(code)
     running = bisect_right(instructions, offset, key=attrgetter("offset")) - 1
     return [(each.opname, each.arg) for each in instructions[running - 2 : running]] == [("COPY", 2)] * 2
+
+
+def _is_calling(frame: FrameType, method: str) -> bool:
+    """Whether the instruction that a frame is running calls or awaits this method directly."""
+    instructions = _instructions(frame.f_code)
+    *earlier, running = instructions[: bisect_right(instructions, frame.f_lasti, key=attrgetter("offset"))]
+    if running.opname == "SEND":
+        return True
+    if _NEWER_NAMES.get((running.opname, running.argrepr), running.opname) == "BINARY_SUBSCR":
+        return method == "__getitem__"
+    # In the source, a call begins where the expression for its method does.
+    start = attrgetter("positions.lineno", "positions.col_offset")
+    return any(each.argval == method and start(each) == start(running) for each in earlier)
 
 
 def _uses_of_result(code: CodeType, offset: int) -> tuple[_Use, ...]:
