@@ -195,9 +195,9 @@ class Status:
     and a standby counts only once it votes. It is 0 while this node has no leader."""
 
     other_cluster: tuple[str, ...] = ()
-    """Normally empty. If `discover` has recently led to a second cluster, these are the addresses at which it was
-    found. The two clusters share no data, and an operator has to stop one of them. A node that is not a member yet
-    lists the addresses of both."""
+    """Normally empty. The addresses at which this node has recently met a second cluster: one that `discover` has led
+    to, or another history of founders that were started with empty directories. The two share no writes, and an
+    operator has to choose one. A node that is not a member yet lists the addresses of both."""
 
     zone: str | None = None
     """The `zone` with which this node was opened."""

@@ -131,7 +131,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     Args:
         path: The node's own directory, which is created if it does not exist. The list of members is stored there, too.
-            `peers` and `join` can correct it until the node's first election, and don't change it afterwards.
+            `peers` and `join` can correct it, and `address` with them, until the node's first election.
         address: "host:port" at which the peers reach this node, or None for a single node without a network.
             With `discover`, it may differ from the last time that the directory was opened.
         listen: "host:port" at which this node listens, if it differs from `address`. Use "0.0.0.0:7001", for example,

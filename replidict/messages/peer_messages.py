@@ -260,6 +260,8 @@ class MembersAre(_Message, frozen=True, tag=15):
     """The sender's `zone`, if it has one."""
     closing: bool = False
     """Whether the sender is closing. It sends this message again when it begins to."""
+    roster: NodeIds = {}
+    """See `raft.roster`. The sender sends this message again when that grows."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""
@@ -346,13 +348,17 @@ class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Which cluster's data a node has, and how recent its list of members is."""
+    """Which history a node has, and how recent its list of members is."""
 
     origin: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
     """A hash of `DictCopy.origin`, which tells apart two clusters that were founded at the same addresses. Empty if the
     node has no origin yet, or runs a release before 0.8.0."""
     members_index: Number = 0
     """The index of the last configuration that the node knows to be committed."""
+    level: Number = 0
+    """The feature level that the node has applied. Releases before 0.9.0 send neither this nor `roster`."""
+    roster: dict[int, int] = {}
+    """The checksums of the names and node ids in its roster (see `raft.roster`)."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
@@ -33,6 +34,8 @@ class Environment:
     """Asks the node's owner to take a step soon. Any thread may call it."""
     free_bytes: Callable[[Path], int]
     """Returns how much room is left on the disk of a directory. Raises `OSError`."""
+    new_origin: Callable[[], str] = secrets.token_hex
+    """Returns an origin for a new cluster. Nobody must be able to guess it (see `proofs.token_refusal_mac`)."""
     boot_id: str | None = None
     """Identifies `clock` across restarts (see `operating_system.boot_id`)."""
     memory: int | None = None

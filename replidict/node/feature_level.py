@@ -29,6 +29,7 @@ Rules:
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from math import inf
 
 from replidict.fsm import commands as cmd
@@ -56,8 +57,9 @@ NAMED_MAX = 3
 class FeatureLevel:
     """The feature level, as seen by one node. `meet`, `serve` and `step` are for the node's thread."""
 
-    def __init__(self, engine: Engine, last_run: LastRun, serves_programs: bool) -> None:
+    def __init__(self, engine: Engine, last_run: LastRun, serves_programs: bool, new_origin: Callable[[], str]) -> None:
         """`serves_programs` says whether programs can attach or connect to this node."""
+        self._new_origin = new_origin
         self.release = THIS
         self._engine = engine
         self.marked = 1
@@ -277,9 +279,8 @@ class FeatureLevel:
         if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
-            # A node id is random, and a wiped node gets a new one. So it can serve as the identity of the cluster.
             needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
-            identity = engine.store.member.identity.node_id if needs_identity else ""
+            identity = self._new_origin() if needs_identity else ""
             engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
 
     def _has_identity(self) -> bool:

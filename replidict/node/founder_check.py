@@ -175,8 +175,8 @@ class FounderCheck:
         address = min(taken)
         return (
             f"an operator, because {address} belongs to another cluster that already has data, and peers= would found "
-            f"a second one beside it. To join that cluster, start this node with join={address} instead of peers=. If "
-            f"{address} is in peers= by mistake, correct the list"
+            f"a second one beside it. To join that cluster, start this node with join={address} instead of peers=, and "
+            f"remove any member that it replaces. If {address} is in peers= by mistake, correct the list"
         )
 
 

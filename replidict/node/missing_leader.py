@@ -7,14 +7,20 @@ from collections.abc import Sequence
 from replidict.node.founder_check import FounderCheck
 from replidict.raft.engine import Engine
 from replidict.raft.peer import Peer
+from replidict.raft.roster import two_histories
 
 MISREADS_WAITING_FOR = frozenset({"0.5.0", "0.6.0", "0.7.0"})
 """These releases take any `Status.waiting_for` to mean that the node is not a member yet."""
 
+HOW_MEMBERS_CHANGE = (
+    "A member that is gone for good counts as a failure until you remove it with remove_peer() or `replidict remove`. "
+    "A new one needs join="
+)
+
 
 def has_lost_directory(engine: Engine) -> bool:
     """Whether the node was started with an empty directory, and a peer knows another node at its address."""
-    return engine.refused_by is not None and not engine.log.last_index
+    return bool(engine.roster.witnesses) and not engine.log.last_index
 
 
 def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[str]) -> str | None:
@@ -28,6 +34,8 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
         return None
     if has_lost_directory(engine):
         return _lost_directory(engine)
+    if others := engine.roster.other_histories():
+        return f"an operator, because {two_histories(others[0])}"
     if check is not None and (objection := check.objection()) is not None:
         return objection
     shown = state.shown()
@@ -41,7 +49,10 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
     else:
         wanted = "the voters to elect a leader"
     members = ", ".join(f"{address} ({news[address]})" for address in sorted(news))
-    return f"{wanted}. The directory {state.directory} has the members {members}{_difference(engine, given)}"
+    text = f"{wanted}. The directory {state.directory} has the members {members}{_difference(engine, given)}"
+    if not has_majority and engine.log.last_index:
+        text += ". If the missing voters or their disks are gone for good, see `replidict recover --help`"
+    return text
 
 
 def _news_of(peer: Peer, engine: Engine, check: FounderCheck | None) -> str:
@@ -69,9 +80,11 @@ def _difference(engine: Engine, given: Sequence[str]) -> str:
 
 
 def _lost_directory(engine: Engine) -> str:
-    witness = engine.refused_by
+    witness = engine.roster.witnesses[0]
     return (
         f"an operator, because it was started with an empty directory, and {witness} knows another node at its "
         f"address. If the volume of {engine.state.directory} is not mounted, mount it and restart this node. If its "
-        f"data is lost, remove {engine.address} from the cluster, then start it with a new directory and join={witness}"
+        f"data is lost, remove {engine.address} from the cluster, then start it with a new directory and "
+        f"join={witness}, or another member. If too few voters are left for that, first stop all nodes, and run "
+        "`replidict recover` on a directory that has the data"
     )

@@ -38,7 +38,7 @@ from replidict.options import NO_NETWORK
 from replidict.raft.discovery.founding import Newcomer
 from replidict.raft.discovery.votes import Place
 from replidict.raft.engine import Engine
-from replidict.raft.listener import EngineListener
+from replidict.raft.state import EngineListener
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.security import named_among
 from replidict.status import Status
@@ -135,7 +135,7 @@ class RaftNode(DictCopy, EngineListener):
             wall_clock=environment.wall_clock,
         )
         self._last_run = LastRun(store, environment.directory, environment.boot_id, environment.clock)
-        self.feature_level = FeatureLevel(self.engine, self._last_run, settings.serves_programs)
+        self.feature_level = FeatureLevel(self.engine, self._last_run, settings.serves_programs, environment.new_origin)
         super().__init__(machine, self.engine, self.feature_level, options, environment.wake)
         self.wall_clock = environment.wall_clock
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
@@ -805,7 +805,8 @@ class RaftNode(DictCopy, EngineListener):
         now = engine.clock()
         zones = engine.autopilot.zones()
         voter_zones = [zone for name, zone in zones.items() if name in members.voters]
-        other_cluster = [address for address, until in self.other_cluster.items() if now < until]
+        other_cluster = {address for address, until in self.other_cluster.items() if now < until}
+        other_cluster.update(all_shown(engine.roster.other_histories()))
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.member.identity.node_id,

@@ -38,8 +38,7 @@ from replidict.storage.directory import supersede
 #    `LeaderDeath`) votes immediately, and stands for election itself after a short random time.
 # 6. A leader that has not heard from a majority for an election timeout steps down (6.2).
 # 7. A node that was told that its cluster was recovered elsewhere may have to abstain from elections (see
-#    `Superseded`). So may a founder that has lost its disk (see `Engine.on_identity_conflict`), and one that might
-#    found a second cluster (see `node.founder_check`).
+#    `Superseded`). So may a founder that might create a second cluster (see `node.founder_check`).
 
 
 logger = Logger(__name__)

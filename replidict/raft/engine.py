@@ -16,12 +16,13 @@ Rules:
 
 from __future__ import annotations
 
-import hashlib
 import random
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
 from typing import Any, NoReturn
+
+from msgspec.structs import replace
 
 from replidict.errors import StorageError, removed
 from replidict.fsm.commands import FINAL_ORIGIN_LEVEL
@@ -40,17 +41,16 @@ from replidict.raft.fsm import FSM
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
-from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog, Stamping, TransportInterface
 from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Forwarding, Replication
+from replidict.raft.roster import Roster
 from replidict.raft.slow_links import SlowLinks
-from replidict.raft.state import LEADER, RaftState, Role
+from replidict.raft.state import LEADER, EngineListener, RaftState, Role
 from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import Background
-from replidict.storage import schema
 from replidict.storage.directory import leave_note
 from replidict.storage.store import Store
 from replidict.version import Release
@@ -111,8 +111,6 @@ class Engine:
         self.needs_replication = True
         """Set when `replicate` has something to do."""
         self._before_applying = before_applying
-        self.refused_by: str | None = None
-        """The address of a member that has refused this founder, because it knows an earlier node at its address."""
         self.poller = make_poller()
         """The poller that the transport and the node's wake-up pipe use."""
         self.transport = transport(self, Node(self.address), set())
@@ -123,6 +121,7 @@ class Engine:
         log = ReplicatedLog(state, self.transport, stamp)
         self.replicated_log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
+        self.roster = Roster(state, machine, outbox, self.elections, self.transport, self._announcement)
         self.keep_alive = KeepAlive(state, outbox, self.elections)
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
         self.snapshots = InstallSnapshot(
@@ -189,6 +188,7 @@ class Engine:
         self.outbox.retry_answers()
         self.transport.tick(self.clock())
         self.elections.tick()
+        self.roster.tick()
         self.addresses.tick()
         self.snapshots.tick()
         self.outbox.take_lost()
@@ -394,11 +394,8 @@ class Engine:
         return self.log.last_index
 
     def lineage(self) -> msg.Lineage:
-        """Return which cluster's data this node has, and how recent its list of members is."""
-        origin = self.machine.origin
-        if origin:  # a `Hello` is not encrypted, and the origin is a key (see `proofs.token_refusal_mac`)
-            origin = hashlib.sha256(origin).digest()
-        return msg.Lineage(origin, self.state.committed_members.index)
+        """Return which history this node has, and how recent its list of members is."""
+        return self.roster.lineage()
 
     def has_missed_changes(self, theirs: msg.Lineage) -> bool:
         """Whether a node with this lineage has a later list of this cluster's members. If it is at the address of
@@ -408,7 +405,7 @@ class Engine:
         have the same origin, unless this node has joined and has not received anything yet.
         """
         own = self.lineage()
-        if not theirs.origin or theirs.members_index <= own.members_index:
+        if not theirs.origin or theirs.members_index <= own.members_index or self.roster.is_foreign(theirs):
             return False
         has_only_joined = own.members_index > 0 and self.log.last_index == 0
         return theirs.origin == own.origin or has_only_joined
@@ -416,7 +413,9 @@ class Engine:
     def may_be_foreign(self, theirs: msg.Lineage) -> bool:
         """Whether a node with this lineage may belong to a second cluster that wiped founders have begun. That includes
         a node that has joined and has no origin yet. It can't be told for a release before 0.8.0, which sends no
-        lineage, or while this node's origin may still change."""
+        lineage, and only by the roster while this node's origin may still change."""
+        if self.roster.is_foreign(theirs):
+            return True
         if theirs == _NO_LINEAGE or self.machine.level < FINAL_ORIGIN_LEVEL:
             return False
         return theirs.origin != self.lineage().origin
@@ -467,11 +466,11 @@ class Engine:
         self.needs_full_step = True
         self.links.changed = True
         peer.on_connected()
+        self.outbox.send(peer, self._announcement())  # first, because the roster decides whether the peer reads on
         if self.state.is_leader:
             # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
             self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
         self.snapshots.reconnected(peer)
-        self.outbox.send(peer, self.members_are())
 
     def on_disconnected(self, node: Node) -> None:
         """Called when the connection to a peer has ended."""
@@ -528,13 +527,19 @@ class Engine:
             closing=self.autopilot.closing,
         )
 
+    def _announcement(self) -> msg.MembersAre:
+        """Return the list of members for a connected peer. Other nodes must not merge the roster."""
+        return replace(self.members_are(), roster=self.roster.node_ids)
+
     def _announce_members(self) -> None:
-        message = self.members_are()
+        message = self._announcement()
         for peer in self.peers.values():
             self.outbox.send(peer, message)
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         """Record the settings that a peer reports about itself, and adopt its configuration if that is newer."""
+        if not self.roster.on_members_are(peer, message):
+            return
         peer.election_timeout = message.election_timeout
         peer.voter_count = message.voter_count
         peer.voter = message.voter
@@ -588,43 +593,37 @@ class Engine:
             self.outbox.commit_and_send()  # the removal must be on disk before the node stops
             raise removed(self.address)
 
+    def history_refusal(
+        self, name: str, node_id: str, last_index: int, theirs: msg.Lineage, is_last_check: bool
+    ) -> str | None:
+        """Return why a member with this history is refused, or None if it is accepted (see `raft.roster`)."""
+        self.roster.meet(name, node_id, last_index, theirs)
+        return self.roster.refusal(name, theirs, is_last_check)
+
     def identity_refusal(self, address: str, node_id: str) -> str | None:
-        """Return why the node with this id is refused at this address. If it is accepted, record its id and return
-        None."""
-        known_id = self.state.configurations.identity(address)
-        if known_id is None:
-            # No configuration has an id for this address, so trust the first node that was seen there.
-            if refusal := self.store.member.pin(address, node_id):
-                return refusal
-        elif known_id != node_id:
-            if self.state.members.autopilot is not None:  # the cluster replaces members by itself, so give no advice
-                return f"another node than that member answers at {self.address_of(address)}"
-            return schema.another_node(address, known_id, node_id)
-        if peer := self.peers.get(address):
-            peer.node_id = node_id
-        return None
+        """Return why the node with this id is refused at this address, or None if it is accepted."""
+        known_id = self.state.configurations.identity(address) or self.store.member.pins.node_ids.get(address)
+        if known_id is None or known_id == node_id:
+            return None
+        if self.state.members.autopilot is not None:  # the cluster replaces members by itself, so give no advice
+            return f"another node than that member answers at {self.address_of(address)}"
+        # The advice comes first, because the refused node gets only the first 300 characters.
+        return (
+            f"{address} has lost its disk. Mount its volume, or remove it from the cluster and let it join anew. "
+            "Without a majority, see `replidict recover`. If it has joined anew, the refusing node missed that: start "
+            f"all members, or let that node join anew. The node there was {known_id} and is now {node_id}"
+        )
 
-    def on_identity_conflict(self, witness: str) -> None:
+    def on_identity_conflict(self, witness: str, theirs: msg.Lineage) -> None:
         """Handle a peer's report that it knows this node's address under another node id: this node may have lost its
-        disk.
-
-        The peer's information may be stale: it may have been offline when this node legitimately replaced another at
-        the same address. So the report counts only while this node has the configuration that it was founded with.
-        Raises `StorageError` if this node must stop.
-        """
+        disk. `theirs` is that peer's lineage. Raises `StorageError` if this node must stop."""
+        self.needs_full_step = True
         members = self.state.members
-        has_founding_members = members.index == 0
-        if not has_founding_members:
-            return
-        is_only_founder = members.voters == {self.address}
+        is_only_founder = members.index == 0 and members.voters == {self.address}
         uses_discover = members.autopilot is not None  # then an address may pass from one node to another
-        if is_only_founder and not uses_discover:
+        if is_only_founder and not uses_discover:  # it is a majority by itself, so it can't stand aside
             self._stop_as_second_cluster(witness)
-        if self.log.last_index == 0:
-            # Stay out of elections: together with another founder that lost its disk, this node could form a majority.
-            self.refused_by = witness
-            self.elections.abstain(until=inf)
-            self.elections.step_down(self.state.term)  # ignore votes that are still in flight
+        self.roster.on_identity_conflict(witness, theirs)
 
     def _stop_as_second_cluster(self, witness: str) -> NoReturn:
         """Raise `StorageError`, because `witness` belongs to an earlier cluster that was founded at this address."""

@@ -317,7 +317,7 @@ class Reconfiguration:
         entry."""
         state = self._state
         identity = state.store.member.identity
-        known = dict(state.store.member.pins.node_ids)  # as seen on each member's first connection
+        known = dict(state.store.member.pins.node_ids)  # those of the founders
         known[state.address] = identity.node_id
         known.update(wanted.node_ids)  # the configuration's own ids take precedence
         node_ids = {address: known[address] for address in sorted(wanted.all) if address in known}

@@ -11,17 +11,19 @@ from dataclasses import replace
 from enum import Enum
 from math import inf
 from pathlib import Path
+from typing import Protocol
 
 from replidict.fsm.autopilot_state import MemberChange
+from replidict.fsm.outcomes import Changes, Outcome
 from replidict.messages.member_names import placeholder, translated, without_id
-from replidict.messages.peer_messages import Fitness
+from replidict.messages.peer_messages import Archived, Fitness
 from replidict.options import Options
 from replidict.raft.configurations import Configurations, MemberSet
-from replidict.raft.listener import EngineListener
 from replidict.raft.peer import Peer
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.security import named_among
 from replidict.storage.store import Store
+from replidict.version import Release
 
 DELAYS_KEPT = 3600.0
 """For how many seconds the leader reports that a peer has been slow."""
@@ -37,6 +39,47 @@ class Role(Enum):
 
 LEADER = Role.LEADER
 """`Role.LEADER` as a constant, because looking up a member of an `Enum` is slow."""
+
+
+class EngineListener(Protocol):
+    """The node that owns an engine. The engine calls it in the node's thread, and never during its own construction."""
+
+    def before_sending(self) -> None:
+        """Called in each full step, before entries are sent. The node may propose commands and start reads."""
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Called with the outcome of each applied entry that has one."""
+
+    def on_changes(self, changes: Changes) -> None:
+        """Called after applying entries that have changed system rows, such as leases and locks."""
+
+    def on_snapshot_installed(self) -> None:
+        """Called after the state was replaced by a snapshot."""
+
+    def release_refusal(self, address: str, release: Release) -> str | None:
+        """Called with the release of a member that connects. Returns why it is refused, or None if it is accepted."""
+
+    def on_archived(self, address: str, message: Archived) -> None:
+        """Called when a member says how far the archive reaches."""
+
+    def awaits_commit(self) -> bool:
+        """Return whether a watcher or another caller on this node is waiting for the next commit."""
+
+    def gil_wait(self) -> float:
+        """Return how long this node waits for the program's computing threads each time, in seconds."""
+
+    def before_timed_entry(self) -> None:
+        """Leader: called before an entry that needs the cluster's time is appended. The node may append a `Tick`."""
+
+    def expire_due(self) -> int:
+        """Leader: called before a read is answered. Appends a `Tick` if a key has expired, and returns the index of the
+        last `Tick` that removes a key."""
+
+    def time_for_followers(self) -> int:
+        """Leader: return the cluster's time to send to the followers, in milliseconds."""
+
+    def on_leader_time(self, milliseconds: int) -> None:
+        """Follower: called with the cluster's time that the leader has sent."""
 
 
 class RaftState:
@@ -98,7 +141,7 @@ class RaftState:
         return last_seen_at or without_id(name)
 
     def node_id_of(self, name: str) -> str | None:
-        """Return a member's node id, from the configuration or else from its first connection, or None."""
+        """Return a member's node id, from the configuration or else from its pin (see `raft.roster`), or None."""
         return self.members.node_ids.get(name) or self.store.member.pins.node_ids.get(name)
 
     def shown(self) -> dict[str, str]:

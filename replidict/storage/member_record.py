@@ -1,12 +1,13 @@
 """What a node stores about its place in the cluster: its identity, its vote, and what it knows of the other members.
 
 The methods whose names begin with `set_` only change memory. `Store.commit` writes those changes, in one transaction
-with the new log entries. `pin`, `move`, `save_promises`, `enter` and `begin_anew` write at once, and raise
-`StorageError` if that fails.
+with the new log entries. `move`, `save_promises`, `enter` and `begin_anew` write at once, and raise `StorageError` if
+that fails.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -98,22 +99,25 @@ class MemberRecord:
         """Set what another member is known to have stored."""
         self._set_pins(acknowledged={**self.pins.acknowledged, node_id: acknowledged})
 
+    def set_first_seen(self, node_ids: Mapping[str, str]) -> None:
+        """Pin these peers' ids, unless they have a pin already."""
+        if not node_ids.keys() <= self.pins.node_ids.keys():
+            self._set_pins(node_ids={**node_ids, **self.pins.node_ids})
+
+    def set_roster_entries(self, node_ids: Mapping[str, str]) -> None:
+        """Add entries to the roster. They replace the pins of the peers whose ids the configuration lacks."""
+        members = self.members
+        founders = {*members.voters, *members.learners} - {self.identity.address, *members.node_ids}
+        pinned = {name: node_id for name, node_id in node_ids.items() if name in founders}
+        self._set_pins(roster={**self.pins.roster, **node_ids}, node_ids=self.pins.node_ids | pinned)
+
+    def set_witnesses(self, witnesses: list[str]) -> None:
+        """Set the members that know another node at this address."""
+        self._set_pins(witnesses=witnesses)
+
     def _set_pins(self, **changes: object) -> None:
         self.pins = replace(self.pins, **changes)
         self.pending = True
-
-    def pin(self, address: str, node_id: str) -> str | None:
-        """Tie an address to the first node that is seen there, and write that to disk. Returns None if `node_id` is
-        that node, or else a message that says why it is refused."""
-        known = self.pins.node_ids.get(address)
-        if known == node_id:
-            return None
-        if known is not None:
-            return schema.another_node(address, known, node_id)
-        self.pins = replace(self.pins, node_ids={**self.pins.node_ids, address: node_id})
-        with self._file.writing(), self._file.transaction():
-            self._file.put_metadata(pins=self.pins)
-        return None
 
     # -- this node's address ----------------------------------------------------------------------------------------
 

@@ -106,6 +106,9 @@ class Inspected:
     addresses: Mapping[str, str]
     """The last known addresses of the members that have moved, including this node, by node id."""
 
+    roster: Mapping[str, str]
+    """The ids of the founders on which the node's history has counted, by name."""
+
     superseded: str | None
     """Why the node must not be opened again, or None."""
 
@@ -215,7 +218,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             refused_copy = why if directory.is_about_copy(why) else None
             damage = damage or (None if refused_copy else why or None)
             identity = metadata["identity"]
-            addresses = _addresses(db) | {identity.node_id: identity.address}
+            pins = _pins(db)
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
         if damage is None and is_unreadable(error):
             raise damaged(file, f"can't be read: {error}") from error
@@ -243,7 +246,8 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         damage=damage,
         needless_damage=needless_damage,
         refused_copy=refused_copy,
-        addresses=addresses,
+        addresses=pins.addresses | {identity.node_id: identity.address},
+        roster=pins.roster,
         superseded=read_note(note) if note.exists() else None,
         marked=mark is not None and mark.is_readable,
         unsynced=is_unsynced(path),
@@ -294,15 +298,16 @@ def _log(
     return first, last_index, last_term, committed, entries
 
 
-def _addresses(db: sqlite3.Connection) -> dict[str, str]:
-    """Return the addresses of the peers that have moved, or none if that row is damaged."""
+def _pins(db: sqlite3.Connection) -> schema.Pins:
+    """Return what the node has found out about its peers, or nothing if that row is damaged."""
     try:
         rows = db.execute("SELECT name, data FROM fact WHERE name = 'pins'")
-        return dict(schema.read_metadata(rows)["pins"].addresses)
+        pins: schema.Pins = schema.read_metadata(rows)["pins"]
     except (KeyError, *FAILURES) as error:
         if not is_unreadable(error):
             raise
-        return {}
+        return schema.Pins({})
+    return pins
 
 
 def _commands(db: sqlite3.Connection, where: str, index: int) -> Iterator[tuple[int, bytes]]:
@@ -502,6 +507,11 @@ class Survivors:
                 return ReplidictError(
                     f"{node.path} belongs to the cluster {node.identity.cluster_id}, and {self.chosen.path} to "
                     f"{self.chosen.identity.cluster_id}: they are not members of one cluster, or one was recovered"
+                )
+            if any(self.chosen.roster.get(name, node_id) != node_id for name, node_id in node.roster.items()):
+                return ReplidictError(
+                    f"{node.path} has another history than {self.chosen.path}, and each may have writes that the other "
+                    "lacks. Keep both, and name only the directories of the history that you choose"
                 )
             if (same := seen.setdefault(node.identity.node_id, node)) is not node:
                 return ReplidictError(f"{same.path} and {node.path} are copies of one node: leave one of them out")

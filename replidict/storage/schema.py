@@ -126,7 +126,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     """What a node has found out about its peers by itself."""
 
     node_ids: dict[str, str]
-    """Maps each peer's name to the id of the node that was first seen under it. This detects a node that has lost its
+    """Maps each peer's name to the id of the node that counts as that peer. This detects a node that has lost its
     disk, because such a node comes back with a different id."""
     addresses: dict[str, str] = {}
     """The addresses of members that have moved, by node id, with the most recent move last (see `raft.addresses`)."""
@@ -134,6 +134,10 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
     """What members had stored when their last connection ended, by node id."""
     met_older: bool = True
     """Whether a release in which members can't move has written this file, or was a peer under release 0.5.0."""
+    roster: dict[str, str] = {}
+    """The ids of the founders on which this node's history has counted, by name (see `raft.roster`)."""
+    witnesses: list[str] = []
+    """The members that know another node at this founder's address."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -200,14 +204,6 @@ def is_founder_alone(address: str, index: int, members: Iterable[str], recovered
     if recovered is None:
         return True
     return is_founder_alone(recovered.address, recovered.index, recovered.members, recovered.before)
-
-
-def another_node(address: str, known: str, node_id: str) -> str:
-    """Return the error message for a node at an address where a different node was seen before."""
-    return (
-        f"the node at {address} was {known} and is now {node_id}: it lost its disk. Remove it from the cluster and "
-        "let it join anew. If it has, the refusing node missed that: start all members, or let that node join anew"
-    )
 
 
 _NUMBER = struct.Struct("<q").pack

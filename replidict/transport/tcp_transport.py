@@ -74,13 +74,18 @@ class MemberInterface(Protocol):
         """Return the index of the last entry in this node's log."""
 
     def lineage(self) -> Lineage:
-        """Return which cluster's data this node has, and how recent its list of members is."""
+        """Return which history this node has, and how recent its list of members is."""
 
     def has_missed_changes(self, theirs: Lineage) -> bool:
         """Whether a node with this lineage has a later list of this cluster's members."""
 
     def log_refusal(self, node_id: str, address: str, last_index: int) -> str | None:
         """Return why a member whose log ends at `last_index` is refused at this address, or None if it is accepted."""
+
+    def history_refusal(
+        self, name: str, node_id: str, last_index: int, theirs: Lineage, is_last_check: bool
+    ) -> str | None:
+        """Return why a member with this history is refused, or None if it is accepted."""
 
     def identity_refusal(self, address: str, node_id: str) -> str | None:
         """Return why the node with this id is refused at this address, or None if it is accepted."""
@@ -113,7 +118,7 @@ class MemberInterface(Protocol):
         """Called when an authenticated node that is not a known member has sent its list of members. The list matters
         because all the members that this node knows may have been replaced."""
 
-    def on_identity_conflict(self, witness: str) -> None:
+    def on_identity_conflict(self, witness: str, theirs: Lineage) -> None:
         """Called when an authenticated node reports that it knows this node's address under another node id."""
 
     def on_duplicate(self, witness: str, why: str) -> None:
@@ -141,24 +146,27 @@ class Introduction(Protocol):
 
     @property
     def lineage(self) -> Lineage:
-        """Which cluster's data it has, and how recent its list of members is."""
+        """Which history it has, and how recent its list of members is."""
 
 
-def refusal(engine: MemberInterface, name: str, hello: Introduction) -> tuple[str, str] | None:
+def refusal(engine: MemberInterface, name: str, hello: Introduction, *, is_last_check: bool) -> tuple[str, str] | None:
     """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member.
 
+    A caller checks once. The called node checks twice: before the caller does, and when the connection opens.
     With the code "member", the two nodes exchange their lists of members before they part.
     """
-    # These come first, because the engine records the release and the node id that it is asked about.
+    # These come first, because the engine records the release that it is asked about.
     if (refused := engine.process_refusal(name, hello.process)) is not None:
         return refused
     if (outdated := engine.log_refusal(hello.process.node_id, hello.address, hello.last_index)) is not None:
         return "duplicate", f"this node lacks writes that it has acknowledged: {outdated}"
     if (too_old := engine.release_refusal(name, hello.release)) is not None:
         return "version", too_old
-    problem = engine.identity_refusal(name, hello.process.node_id)
+    node_id = hello.process.node_id
+    kept_apart = engine.history_refusal(name, node_id, hello.last_index, hello.lineage, is_last_check)
+    problem = engine.identity_refusal(name, node_id)
     if problem is None:
-        return None
+        return None if kept_apart is None else ("cluster", kept_apart)
     if engine.has_missed_changes(hello.lineage):
         return "member", f"a new node is at {hello.address}, so this node first asks it how the members have changed"
     return "identity", problem
@@ -385,7 +393,7 @@ class TcpTransport(Transport):
         if event is OPENED:
             self._open(connection)
         elif connection.session.farewell is not None:
-            if isinstance(event, MembersAre):  # a leader sends `ConfirmLeader` before it
+            if isinstance(event, MembersAre):  # a leader before 0.9.0 sends `ConfirmLeader` first
                 assert connection.session.peer is not None
                 connection.session.farewell = None  # nothing more is read
                 self._engine.on_non_member(event, connection.session.peer.lineage)
@@ -446,8 +454,8 @@ class TcpTransport(Transport):
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
         address = peer.node.id
-        # Ask again, because another process may have completed its handshake since this one was admitted.
-        if (refused := self._engine.process_refusal(address, process)) is not None:
+        # Ask again, because another process may have connected, or the roster grown, since this one was admitted.
+        if (refused := refusal(self._engine, address, session.peer, is_last_check=True)) is not None:
             self._traffic.fail(connection, *refused)
             return
         if peer.live is not None:
@@ -512,10 +520,11 @@ class TcpTransport(Transport):
         self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
         self.token_gate.forget(connection)
-        if code == "identity" and by_peer and connection.session.proven and connection.session.peer is not None:
-            self._engine.on_identity_conflict(connection.session.peer.address)
-        if code == "duplicate" and by_peer and connection.session.peer is not None:
-            self._engine.on_duplicate(connection.session.peer.address, text)
+        hello = connection.session.peer
+        if code == "identity" and by_peer and connection.session.proven and hello is not None:
+            self._engine.on_identity_conflict(hello.address, hello.lineage)
+        if code == "duplicate" and by_peer and hello is not None:
+            self._engine.on_duplicate(hello.address, text)
         peer = next((each for each in self._peers.values() if connection in (each.live, each.calling)), None)
         if peer is None:
             self._complain(connection, code, text)
@@ -619,7 +628,7 @@ class TcpTransport(Transport):
             return "crossed", f"{self._me.address} and {address} called each other, and one call is enough"
         if peer.live is None:
             self._report_lost(peer.node.id)  # the old connection may have failed in this very poll
-        return refusal(self._engine, peer.node.id, hello)
+        return refusal(self._engine, peer.node.id, hello, is_last_check=called is not None)
 
     def accept(self, sock: socket.socket, remote: str) -> None:
         """Take over an incoming connection."""

@@ -23,7 +23,7 @@ from replidict import (
     StorageError,
 )
 from replidict.messages.client_messages import JoinedAnswer, JoinRequest
-from replidict.messages.peer_messages import Change, Verdict
+from replidict.messages.peer_messages import Change, Lineage, Verdict
 from replidict.node.cluster.joining import Joiner
 from replidict.runtime.threads import Call
 from replidict.storage.directory import Directory
@@ -277,25 +277,6 @@ def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) 
     assert nodes[-1]["key"] == "value"
 
 
-def test_two_founders_without_disks_found_nothing(tmp_path: Path, stack: ExitStack) -> None:
-    """Two of three founders have lost their disks and are started again with empty ones. Once they have met the third,
-    they don't use their majority to found an empty cluster."""
-    addresses = free_addresses(3)
-    nodes = [stack.enter_context(open_member(tmp_path / "first", addresses, number)) for number in range(3)]
-    nodes[0].set("key", "value", timeout=30)
-    settled(nodes)
-    for node in nodes[1:]:
-        node.close()
-    blank: list[ReplicatedDict[Any, Any]] = []
-    for number in (1, 2):
-        blank.append(stack.enter_context(open_member(tmp_path / "empty", addresses, number)))
-        wait_until(lambda: runner_of(blank[-1]).node.engine.elections.abstains, "it has met the third")
-    wait_until(lambda: all(len(node.status().connected) == 1 for node in blank), "the two have met")
-    assert not blank[0].wait_ready(3)
-    assert [node.status().leader for node in blank] == [None, None]
-    assert nodes[0]["key"] == "value"
-
-
 def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -> None:
     """A founder that lost its disk, joined again and is now the only member is not stopped by a removed member that
     returns and knows only the founder's previous identity. That member learns of its removal."""
@@ -313,7 +294,7 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     wait_until(lambda: voters(anew) == [founder], "it is alone")
     with pytest.raises(RemovedError), joining(tmp_path, away, anew) as returned:
         returned.barrier(timeout=30)
-    copy_of(anew).engine.on_identity_conflict(away)  # what a release before 0.8.0 reports instead
+    copy_of(anew).engine.on_identity_conflict(away, Lineage())  # what a release before 0.8.0 reports instead
     anew.set("key", "goes on", timeout=30)
 
 
@@ -533,6 +514,8 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
 
     with cluster(tmp_path) as nodes:
         (address,) = free_addresses(1)
+        member = copy_of(nodes[0]).store.member
+        copy_of(nodes[0]).call(lambda: member.set_first_seen({address: "first"})).result(30)
         assert let_in(nodes[0], "first") is None
         assert "was first and is now second" in str(let_in(nodes[0], "second"))
         runner_of(nodes[0]).cluster.admit(address, "second", False, 30)

@@ -121,12 +121,27 @@ def test_two_spellings_of_an_address(start: Start) -> None:
     start(addresses[1], peers=addresses)["key"] = "value"
 
 
-def test_a_directory_is_not_corrected_to_a_new_address(tmp_path: Path) -> None:
-    """It may be a copy, whose node id another founder has as well."""
-    a, b, c = free_addresses(3)
-    ReplicatedDict(tmp_path, address=a, peers=[b]).close()
-    with pytest.raises(ValueError, match=f"belongs to the node {a}"):
-        ReplicatedDict(tmp_path, address=c, peers=[a, b])
+@pytest.mark.parametrize("how", [{}, {"share": True}], ids=["embedded", "shared"])
+def test_an_address_is_corrected_until_the_first_election(tmp_path: Path, start: Start, how: dict[str, Any]) -> None:
+    """The node gets a new id, because its directory may be a copy of another founder's."""
+    a, b, other = free_addresses(3)
+    with ReplicatedDict[Any, Any](tmp_path / "b", address=a, peers=[a, b]) as d:
+        old_id = d.status().node_id
+    start(a, peers=[a, b])
+    with ReplicatedDict[Any, Any](tmp_path / "b", address=b, peers=[a, b], timeout=60, **how) as d:
+        d["key"] = "value"
+        assert d.status().node_id != old_id
+    with pytest.raises(ValueError, match=f"belongs to the node {b}"):
+        ReplicatedDict(tmp_path / "b", address=other, peers=[a, other])
+
+
+def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -> None:
+    """A founder that has been in no election may join another cluster at another address."""
+    old, typo, new = free_addresses(3)
+    start(old)["key"] = "value"
+    ReplicatedDict(tmp_path / "new", address=typo, peers=[old]).close()
+    with ReplicatedDict[Any, Any](tmp_path / "new", address=new, join=old, timeout=60) as d:
+        assert d.get("key", linearizable=True) == "value"
 
 
 def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:

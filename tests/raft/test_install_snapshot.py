@@ -468,7 +468,7 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
     slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_PIECES", 1)]
     small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 500)]
     settings = [(install_snapshot, "GIVE_UP_AFTER", 2)]
-    with limits.in_force([*slow, *small, *settings]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+    with limits.in_force([*slow, *small, *settings]), new_cluster(3, 3, Options(log_retain=20)) as cluster:
         cluster.start()
         leader = a_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)

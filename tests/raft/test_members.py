@@ -53,7 +53,7 @@ def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: st
     """If nothing needs to change, the answer is "done". If the change is impossible, or has to wait, the answer says
     why. Nothing is appended to the log."""
     with a_leader() as a:
-        a.state.store.member.pin("b:1", "id of b")
+        a.state.store.member.set_first_seen({"b:1": "id of b"})
         ((answer, text),) = ask(a, change)
         assert answer == verdict and why in text
         assert a.state.log.last_index == 3

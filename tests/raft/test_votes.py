@@ -261,7 +261,7 @@ def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) 
     """A node believes the founder if it knows it as a member with the same id, or if the founder knew a later
     configuration than this node."""
     with a_node() as a:
-        a.state.store.member.pin("b:1", "id of b")
+        a.state.store.member.set_first_seen({"b:1": "id of b"})
         assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
 

@@ -166,13 +166,6 @@ def a_founder_that_has_voted_is_needed(site: Site) -> None:
     site.elect("ab")
 
 
-def two_founders_have_lost_their_disks(site: Site) -> None:
-    site.open("bc", "abc")
-    for name in "bc":
-        site.node(name).engine.on_identity_conflict(address("a"))
-    site.elect_nobody("bc")
-
-
 def a_typo_is_corrected(site: Site) -> None:
     site.open("a", "bx")
     site.open("b", "abc")
@@ -190,15 +183,6 @@ def a_founder_that_has_voted_gets_another_list(site: Site) -> None:
 def a_list_is_removed(site: Site) -> None:
     site.open("a", "abc")
     site.open("a")
-
-
-def one_of_two_acquaintances_is_emptied(site: Site) -> None:
-    """Both had the same wrong list. One takes the corrected one, and the other gets an empty directory."""
-    site.open("ab", "abxyz")
-    site.wait(2.0)
-    site.open("a", "abc")
-    site.wipe("b", "abc")
-    site.elect("ab")
 
 
 def _keeps_its_cluster(site: Site, members: Members) -> None:

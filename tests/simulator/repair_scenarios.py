@@ -273,10 +273,13 @@ def a_newcomer_does_not_vouch_for_wiped_founders(cluster: Cluster) -> None:
     listed = a_leader(cluster).node.engine.state.members
     reader.disk.destroy()
     reader.disk = Disk(reader.address, empty._replace(members=listed.stored()))
-    cluster.network.block([link for link in links(cluster, reader) if away.address not in link])
+    to_founders = [link for link in links(cluster, reader) if away.address not in link]
+    cluster.network.block(to_founders)
+    # If the wiped founders met the data, they would stand aside.
+    cluster.network.block([link for link in links(cluster, away) if reader.address not in link])
     away.start()
     reader.start()
     _stays_out(cluster, away)
-    cluster.network.heal()
+    cluster.network.unblock(to_founders)
     until(cluster, lambda: bool(reader.node.origin), "the reader has the second cluster's origin")
     _stays_out(cluster, away)

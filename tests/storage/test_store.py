@@ -102,16 +102,6 @@ def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> N
         assert sizes[-1] <= limit
 
 
-def test_the_id_of_a_peer_survives_a_crash(tmp_path: Path) -> None:
-    """The id of the first node seen at an address is on disk before the peer is accepted."""
-    one = Rig(tmp_path)
-    assert one.store.member.pin("peer:1", "first") is None
-    with after_a_crash(one) as again:
-        assert again.store.member.pin("peer:1", "first") is None
-        refusal = again.store.member.pin("peer:1", "second")
-        assert refusal is not None and "peer:1 was first and is now second" in refusal
-
-
 @pytest.mark.filterwarnings("error")
 def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     """When the state table is brought up to date, as for a backup, a configuration that it covers is written first.
@@ -133,12 +123,12 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
         source.put("k", 1)
         made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", founders=["local", "other"])
-    assert one.store.member.pin("other", "a disk") is None
+    one.store.member.set_first_seen({"other": "a disk"})
     one.install(made)
     assert one.store.member.pins.node_ids == {}
     with after_a_crash(one) as again:
         assert again.store.member.members.voters == ["local"]
-        assert again.store.member.pin("other", "another disk") is None
+        assert again.store.member.pins.node_ids == {}
 
 
 def test_every_bit_of_a_row_counts() -> None:

@@ -24,13 +24,12 @@ from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
-from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.peer import Peer
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
-from replidict.raft.state import RaftState, Role
+from replidict.raft.state import EngineListener, RaftState, Role
 from replidict.runtime.threads import Workers
 from replidict.storage import schema
 from replidict.storage.directory import founded_by, write_initial_metadata

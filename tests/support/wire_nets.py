@@ -122,6 +122,7 @@ class Host:
         self.process_refusal = lambda address, process: None
         self.identify = lambda *arguments: None
         self.log_refusal = self.identify
+        self.history_refusal = self.identify
         self.name_of = lambda node_id, address: address
         self.address_of = str
         self.last_index = int
@@ -130,7 +131,7 @@ class Host:
         self.on_partial_message = self.partial.append
         self.on_duplicate = lambda witness, why: self.duplicate_for.append(witness)
         self.on_non_member = lambda message, theirs: self.members.append(message)
-        self.on_identity_conflict = self.denied.append
+        self.on_identity_conflict = lambda witness, theirs: self.denied.append(witness)
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append
         self.programs = ProgramListener()

@@ -24,7 +24,7 @@ from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello, Proof
 from replidict.transport.sockets import HANDSHAKES_PER_TICK
-from tests.support.clusters import QUICK, STEADY, open_member, wait_until
+from tests.support.clusters import QUICK, STEADY, node_of, open_member, wait_until
 from tests.support.command import out
 from tests.support.link import HIGH, LOW, End, link, refused
 from tests.support.relay import Relay
@@ -73,6 +73,7 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
         first, _ = (stack.enter_context(open_member(tmp_path, addresses, n, secret=SECRET, timeout=60)) for n in (0, 1))
         first["hidden key"] = "hidden value"
         token = first.create_token("program", write=["hidden"])
+        origin = node_of(first).origin  # the key that signs a token's refusal
         relays = [stack.enter_context(Relay(addresses[0])) for _ in range(3)]
         for relay, given in zip(relays, ({"secret": SECRET}, {"token": token}), strict=False):
             with ReplicatedDict.connect(relay.address, timeout=60, **given) as d:
@@ -81,7 +82,7 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
         assert "hidden as well" in out(relays[2].address, "get", "hidden too", REPLIDICT_SECRET=SECRET)
     for seen in (b"".join(relay.seen for relay in between.values()), *(relay.seen for relay in relays)):
         assert len(seen) > 1000
-        assert not any(text.encode() in seen for text in ("hidden", SECRET, token[-64:]))
+        assert not any(text.encode() in seen for text in ("hidden", SECRET, token[-64:], origin))
 
 
 def test_a_relay_that_ends_tls_is_found_out(node, credentials):

@@ -35,6 +35,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.node.relays.discover_source import STOP_POLL, Lookups, Source, resolve
 from replidict.raft.discovery.founding import Ask, Join, Newcomer, two_clusters
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
+from replidict.raft.roster import REPORTED_FOR
 from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
 from replidict.security import Security
@@ -47,7 +48,6 @@ logger = Logger(__name__)
 
 BACKOFF = 0.1, 1.0  # the initial and the maximum pause between the rounds of a newcomer, in seconds
 MEMBER_INTERVAL = 5.0  # the pause between the rounds of a member, in seconds
-REPORTED_FOR = 30.0  # how long the status names a second cluster after it was last found, in seconds
 REPEAT_AFTER = 60.0  # how often an unchanged reason for waiting is logged, in seconds
 LINES = 10  # the maximum number of log lines per minute for each level
 REASON_MAX = 600  # the maximum length of a reason that another node gives, in characters

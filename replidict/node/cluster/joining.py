@@ -51,12 +51,12 @@ class Joiner:
         """
         return self._repeat(lambda client, seconds: self.ask(client, node_id, seconds))
 
-    def join_other_cluster(self, founder: schema.Identity) -> InitialState | None:
-        """Like `join_cluster`, for a founder. Returns None if `member` is of the founder's own cluster, which may need
-        its vote to elect a leader."""
+    def join_other_cluster(self, cluster_id: str, node_id: str) -> InitialState | None:
+        """Like `join_cluster`, for a founder of the cluster `cluster_id`. Returns None if `member` is of that cluster,
+        which may need the founder's vote to elect a leader."""
 
         def ask_if_other(client: Client, seconds: float) -> InitialState | None:
-            return None if client.cluster_id == founder.cluster_id else self.ask(client, founder.node_id, seconds)
+            return None if client.cluster_id == cluster_id else self.ask(client, node_id, seconds)
 
         return self._repeat(ask_if_other)
 

@@ -2,15 +2,17 @@
 
 Rules:
 
-1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) takes another `peers=`, or `join=`. To the
-   founders on its old list, that is the same as if it were down.
-2. It keeps its node id, which other founders may have pinned. It forgets its own pins, which belong to the old list.
+1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) takes another `peers=`, or `join=`, and
+   with either another `address=`. To the founders on its old list, that is the same as if it were down.
+2. At the same address it keeps its node id, which other founders may have pinned. At another one it gets a new id,
+   because the directory may be a copy. It forgets its own pins, which belong to the old list.
 3. Given neither, it keeps its members. Otherwise it would found a cluster of one beside that of its peers.
 4. With `join=`, the file changes only after the node was admitted. If the join fails, the node is not opened.
 """
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Sequence
 from functools import partial
 
@@ -26,6 +28,7 @@ from replidict.runtime.threads import OWN_THREADS, Call, CallInThread
 from replidict.security import Security, is_same, named_among
 from replidict.status import Status
 from replidict.storage.directory import founded_by
+from replidict.storage.schema import Identity
 from replidict.storage.store import Store
 from replidict.transport.sockets import listening
 
@@ -34,31 +37,36 @@ logger = Logger(__name__)
 
 def take_correction(store: Store, address: str, founders: Sequence[str]) -> None:
     """Make these addresses the node's members, if it may still take them. `founders` includes `address`."""
-    if len(founders) == 1 or not _may_correct(store, address):
+    if len(founders) == 1 or not store.member.has_promised_nothing:
         return
+    identity = store.member.identity
     old = store.member.members.voters
-    if {named_among(old, founder) for founder in founders} == set(old):
+    has_same_list = {named_among(old, founder) for founder in founders} == set(old)
+    if has_same_list and named_among(old, address) == identity.address:
         return
-    store.member.begin_anew(address, founded_by(founders)._replace(node_id=store.member.identity.node_id))
-    logger.info("%s: has taken the corrected peers=, instead of %s", address, ", ".join(old))
+    store.member.begin_anew(address, founded_by(founders)._replace(node_id=_node_id_at(identity, address)))
+    logger.info("%s: has taken the corrected addresses. It was %s, of %s", address, identity.address, ", ".join(old))
 
 
 def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
     """Let a founder join a cluster, if it still may. Returns whether it has joined. Raises the errors of
     `Joiner.join_cluster`."""
-    if not _may_correct(store, join.address):
+    if not store.member.has_promised_nothing:
         return False
     for sock in listening(join.address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
-    beginning = join.join_other_cluster(store.member.identity)
+    identity = store.member.identity
+    beginning = join.join_other_cluster(identity.cluster_id, _node_id_at(identity, join.address))
     if beginning is not None:
         store.member.begin_anew(join.address, beginning)
     return beginning is not None
 
 
-def _may_correct(store: Store, address: str) -> bool:
-    """The node's own address may be spelled in another way. At a new address, the directory may be a copy."""
-    return store.member.has_promised_nothing and is_same(store.member.identity.address, address)
+def _node_id_at(founder: Identity, address: str) -> str:
+    """Return the founder's id at this address (rule 2). It is the same each time, so that a join can be repeated."""
+    if is_same(founder.address, address):
+        return founder.node_id
+    return uuid.uuid5(uuid.NAMESPACE_OID, f"{founder.node_id} {address}").hex
 
 
 class StatusCalls:

@@ -42,6 +42,7 @@ from replidict.node.cluster.peer_lists import StatusCalls, join_instead, take_co
 from replidict.node.cluster.repairing import Repairer
 from replidict.node.cluster.supersede_notifier import supersede_notifiers
 from replidict.node.environment import Environment, MemberSettings
+from replidict.node.missing_leader import HOW_MEMBERS_CHANGE
 from replidict.node.raft_node import RaftNode
 from replidict.node.relays.discover_source import Source
 from replidict.node.serving.attached_processes import AttachedProcesses, NodeProcessState
@@ -318,8 +319,8 @@ class NodeRunner(ThreadRunner, ProgramListener):
         if self.node.is_founder_alone:
             raise founded_alone(self.path, self.address)
         logger.warning(
-            "%s: peers= differs from the members stored in %s, so it is ignored. The members are %s",
-            self.address, self.path, ", ".join(sorted(members.all)),
+            "%s: peers= differs from the members stored in %s, so it is ignored. The members are %s. %s",
+            self.address, self.path, ", ".join(sorted(members.all)), HOW_MEMBERS_CHANGE,
         )  # fmt: skip
 
     @override

@@ -439,6 +439,7 @@ class Machine:
             new_background=lambda name: SimulatedBackground(self),
             wake=self.wake,
             free_bytes=lambda directory: FREE_BYTES,
+            new_origin=lambda: f"origin-of-{self.disk.node_id}",
             boot_id=self.boot_id,
             node_id_at=partial(self.cluster.node_id_at, self),
             status_at=self.status_at,

@@ -28,9 +28,10 @@ from replidict.version import Release
 # 1. There is at most one connection between two nodes. Its messages arrive in order and only once, each after a delay.
 # 2. The node with the greater address dials. If it fails to do so for a long time, its peer dials instead (see
 #    `transport.dialing`). Each node checks the other's identity, the called node first. Either node closes the
-#    connection if the identity is wrong. If the caller is not a member, the called node sends it the list of members,
-#    accepts nothing but a list of members in return, and closes the connection. Either node also takes the list of a
-#    member's successor that it has not heard of.
+#    connection if the identity is wrong. Only the called node learns of that, because only it has authenticated its
+#    peer by then. If the caller is not a member, the called node sends it the list of members, accepts nothing but a
+#    list of members in return, and closes the connection. Either node also takes the list of a member's successor that
+#    it has not heard of.
 # 3. A connection that is cut loses the most recent messages in each direction. Each end notices this only after a
 #    delay, and loses the messages that it sends until then. If a node reconnects before its peer has noticed the cut,
 #    the peer learns of the disconnection and the new connection at the same time.
@@ -124,7 +125,9 @@ class End(Protocol):
         """Queue a network event for the node's next step."""
 
 
-Kind = Literal["call", "answer", "farewell", "duplicate", "open", "partial", "message", "closed", "lost", "refused"]
+Kind = Literal[
+    "call", "answer", "farewell", "duplicate", "identity", "open", "partial", "message", "closed", "lost", "refused"
+]
 Event = tuple[Kind, SimulatedConnection, bytes]
 """A network event: (kind, connection, data). The data is empty, an encoded message, or the reason for a refusal."""
 
@@ -237,8 +240,11 @@ class Network:
         self.trace.note("network", "refused", f"{connection.number} {connection.ends}: {why}")
         if code == "duplicate" and not connection.opened:
             self.post(connection, refused, "duplicate", why.encode())  # the handshake then times out
-        else:
-            self.cut(connection)
+            return
+        caller, called = connection.ends
+        if code == "identity" and refused == called and not connection.cut and not self.blocked[caller, called]:
+            self.ends[called].receive(("identity", connection, b""))
+        self.cut(connection)
 
     def bid_farewell(self, connection: SimulatedConnection, data: bytes) -> None:
         """Send a last message to a caller that is not a member, and close the connection after a timeout."""
@@ -286,9 +292,15 @@ class Network:
         end = self.ends[address]
         if end.alive:
             end.receive((how, connection, b""))
-        rng = self.rng
-        pause = rng.choice((0.0, 0.2, 0.5)) * rng.random() if connection.opened else rng.uniform(0.2, 0.5)
-        self.call(address, connection.peers.get(address) or connection.other(address), pause)
+        peer = connection.peers.get(address) or connection.other(address)
+        if connection.opened:
+            self.call(address, peer, self.rng.choice((0.0, 0.2, 0.5)) * self.rng.random())
+        elif not self._is_call_due(address, peer):  # a failed handshake doesn't postpone this end's own call
+            self._call_again(address, peer)
+
+    def _is_call_due(self, caller: str, called: str) -> bool:
+        pending = self._calls.get((caller, called))
+        return pending is not None and pending.action is not None and pending.time > self.loop.now
 
     def cut_some(self) -> bool:
         """Cut a random connection. Returns False if there is none."""
@@ -516,6 +528,9 @@ class SimulatedTransport(Transport):
         live = self._live.get(address)
         if kind == "call":
             self._called(connection, node)
+        elif kind == "identity":
+            hello = self._hello_of_peer(connection)
+            self.engine.on_identity_conflict(hello.address, hello.lineage)
         elif connection in self._parting:
             self._parted(connection, kind, data)
         elif node is None:
@@ -575,14 +590,14 @@ class SimulatedTransport(Transport):
 
     def _admits(self, event: Event) -> bool:
         """Whether the engine accepts the other end of a connection. If not, that end is refused."""
-        _, connection, _ = event
+        kind, connection, _ = event
         endpoint = connection.other(self.address)
         hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
         if is_another(self.engine, name, hello):
             refused: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
         else:
-            refused = refusal(self.engine, name, hello)
+            refused = refusal(self.engine, name, hello, is_last_check=kind != "call")
         if refused is not None and refused[0] == "member":
             self._ask_for_members(event)
         elif refused is not None:

@@ -278,6 +278,7 @@ def check_a_snapshot() -> Replacements:
             original(self, state_table.load_state(self.store.file.db, self.store.applied))
 
     original = engine.Engine._restart_from_snapshot
+    yield install_snapshot.snapshot, "load", lambda *_: None  # its error would keep the file open
     yield install_snapshot, "_loaded", lambda checking, message: None
     yield install_snapshot, "check_snapshot", lambda state, machine, loaded: None
     yield engine.Engine, "_restart_from_snapshot", restart

@@ -7,8 +7,6 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from replidict.node import founder_check
 from replidict.node.cluster import peer_lists
 from replidict.node.founder_check import FounderCheck
@@ -159,23 +157,11 @@ def only_in_term_zero() -> Replacements:
     "A cluster that has had a leader gets none again."
     init = FounderCheck.__init__
 
-    def in_any_term(self, engine, status_at):
-        init(self, engine, status_at)
+    def in_any_term(self, *arguments):
+        init(self, *arguments)
         self.is_over = False
 
     yield FounderCheck, "__init__", in_any_term
-
-
-@mutant(stories.two_founders_have_lost_their_disks)
-def apart_from_other_reasons_to_abstain() -> Replacements:
-    "The end of the wait also releases founders that have lost their disks, which then found an empty cluster."
-    step = FounderCheck.step
-
-    def with_abstain(self):
-        step(self)
-        self._engine.elections.abstain(until=inf if self._engine.elections.is_held_back else -inf)
-
-    yield FounderCheck, "step", with_abstain
 
 
 # -- corrected lists --------------------------------------------------------------------------------------------------
@@ -225,16 +211,3 @@ def keep_the_node_id() -> Replacements:
         "begin_anew",
         lambda self, own, beginning: begin_anew(self, own, founded_by(beginning.members.voters)),
     )
-
-
-@mutant(stories.one_of_two_acquaintances_is_emptied)
-def forget_the_old_pins() -> Replacements:
-    "A node refuses a founder of its new cluster, because it met another node at that address under the old list."
-    begin_anew = MemberRecord.begin_anew
-
-    def with_pins(self, own, beginning):
-        node_ids = self.pins.node_ids
-        begin_anew(self, own, beginning)
-        self._file.put_metadata(pins=replace(self.pins, node_ids=node_ids))
-
-    yield MemberRecord, "begin_anew", with_pins

@@ -11,6 +11,7 @@ from replidict.node.repair import steps
 from replidict.node.repair.leader import RepairCoordinator
 from replidict.raft import divergence, install_snapshot
 from replidict.raft.engine import Engine
+from replidict.raft.roster import Roster
 from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -160,6 +161,7 @@ def stay_stopped_after_a_conflict() -> Replacements:
 @mutant("thesis 4.1", scenario=scenarios.wiped_founders_are_no_successors)
 def hear_successors_only_within_the_origin() -> Replacements:
     """The last copy of the data takes two wiped founders for repaired members, and follows their second cluster."""
+    yield Roster, "is_foreign", lambda *_: False  # as between releases without rosters
     yield Engine, "has_missed_changes", lambda self, theirs: theirs.members_index > self.lineage().members_index
     yield Engine, "may_be_foreign", lambda *_: False
 

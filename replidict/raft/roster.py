@@ -1,0 +1,217 @@
+"""Keeps apart the histories that founders can create or fork when they lose their directories.
+
+Any two majorities share an address. So two histories have counted on two different nodes at some address, and the
+*roster*, which maps the founders' names to their node ids, tells them apart.
+
+Rules:
+
+1. A leader enters itself and each connected founder in its roster before it sends entries. No entry ever changes.
+2. Connected nodes merge their rosters. A roster is sent before the log entries that rely on it, and stored with them.
+3. Nodes whose rosters or origins contradict each other don't connect, and both report that.
+4. A founder *stands aside* if a member knows another node at its address, unless the founder has the same history as
+   that *witness*, or knows another node at the witness's address. It then connects to nobody, until the witness
+   accepts it or is emptied. Neither silence nor a restart ends that.
+5. Once a node has a term, it pins the ids of its connected peers, because a leader before 0.9.0 keeps no roster. The
+   roster overrides those pins.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Mapping
+from zlib import crc32
+
+from replidict.fsm.commands import FINAL_ORIGIN_LEVEL
+from replidict.messages.peer_messages import Lineage, MembersAre
+from replidict.raft.elections import Elections
+from replidict.raft.fsm import FSM
+from replidict.raft.outbox import Outbox, TransportInterface
+from replidict.raft.peer import Peer
+from replidict.raft.state import RaftState
+
+REPORTED_FOR = 30.0
+"""How long the status names another history or cluster after it was last met, in seconds."""
+
+
+class Roster:
+    """One node's roster, and what it has found out about other histories."""
+
+    def __init__(
+        self, state: RaftState, machine: FSM, outbox: Outbox, elections: Elections, transport: TransportInterface,
+        announcement: Callable[[], MembersAre],
+    ) -> None:  # fmt: skip
+        """`announcement` returns the message that carries the roster."""
+        self._state = state
+        self._member = state.store.member
+        self._machine = machine
+        self._outbox = outbox
+        self._elections = elections
+        self._transport = transport
+        self._announcement = announcement
+        self._met_at: dict[str, float] = {}  # when another history last answered, by name; replaced, never changed
+
+    @property
+    def node_ids(self) -> dict[str, str]:
+        """The ids of the founders on which this node's history has counted, by name."""
+        return self._member.pins.roster
+
+    @property
+    def witnesses(self) -> list[str]:
+        """The members for which this node stands aside. Thread-safe."""
+        return self._member.pins.witnesses
+
+    def other_histories(self) -> list[str]:
+        """Return the names of the nodes that are known to have another history. Thread-safe."""
+        since = self._state.clock() - REPORTED_FOR
+        names = {name for name, met_at in self._met_at.items() if met_at > since}
+        if self._state.log.last_index:
+            names.update(self.witnesses)
+        return sorted(names)
+
+    # -- keeping the roster -------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Record the ids of the peers on which this node is about to count (rules 1 and 5)."""
+        state = self._state
+        if not state.term or not state.peers:
+            return
+        present = {name: peer.process.node_id for name, peer in state.peers.items() if peer.connected}
+        founders = {name: node_id for name, node_id in present.items() if not state.configurations.identity(name)}
+        self._member.set_first_seen(founders)
+        if state.is_leader:
+            self._enter_as_leader(founders)
+
+    def _enter_as_leader(self, founders: Mapping[str, str]) -> None:
+        state = self._state
+        if not state.configurations.identity(state.address):
+            founders = {**founders, state.address: self._member.identity.node_id}
+        self._enter(founders)
+
+    def on_members_are(self, peer: Peer, message: MembersAre) -> bool:
+        """Handle the list of members with which a connection begins, or a later one. Merge its roster (rule 2), or
+        disconnect the peer. Returns whether the peer stays connected."""
+        self._dismiss(peer.address)  # it has accepted this node
+        if self.witnesses or self._contradicts(_checksums(message.roster)):
+            self._disconnect(peer)
+            return False
+        self._enter(message.roster)
+        return True
+
+    def _enter(self, node_ids: Mapping[str, str]) -> None:
+        """Add the entries that the roster lacks, and tell the peers."""
+        added = {name: node_id for name, node_id in node_ids.items() if name not in self.node_ids}
+        if not added:
+            return
+        self._member.set_roster_entries(added)
+        announcement = self._announcement()
+        for peer in self._connected():
+            is_stranger = self._is_stranger(peer.address, peer.process.node_id)
+            # If the send queue is full, later entries could overtake the roster. A new connection begins with it.
+            if is_stranger or not self._outbox.send(peer, announcement):
+                self._disconnect(peer)
+
+    # -- meeting other nodes ------------------------------------------------------------------------------------------
+
+    def lineage(self) -> Lineage:
+        """Return which history this node has, and how recent its list of members is."""
+        origin = self._machine.origin
+        if origin:  # a `Hello` is not encrypted, and the origin is a key (see `proofs.token_refusal_mac`)
+            origin = hashlib.sha256(origin).digest()
+        return Lineage(origin, self._state.committed_members.index, self._machine.level, _checksums(self.node_ids))
+
+    def is_foreign(self, theirs: Lineage) -> bool:
+        """Whether a node with this lineage certainly has another history (rule 3)."""
+        level = self._machine.level
+        # An old leader may replace the origin while it raises the level, and one of the two nodes may lag behind that.
+        origins_are_comparable = level == theirs.level or min(level, theirs.level) >= FINAL_ORIGIN_LEVEL
+        return self._contradicts(theirs.roster) or (origins_are_comparable and self._has_other_origin(theirs))
+
+    def _contradicts(self, theirs: Mapping[int, int]) -> bool:
+        own = _checksums(self.node_ids)
+        return any(own[name] != theirs[name] for name in own.keys() & theirs.keys())
+
+    def _has_other_origin(self, theirs: Lineage) -> bool:
+        own = self.lineage().origin
+        return bool(own and theirs.origin) and own != theirs.origin
+
+    def _is_stranger(self, name: str, node_id: str) -> bool:
+        """Whether this node knows another node under that name."""
+        return self._state.node_id_of(name) not in (None, node_id)
+
+    def meet(self, name: str, node_id: str, last_index: int, theirs: Lineage) -> None:
+        """Note what the authenticated node at a member's address says about itself."""
+        is_stranger = self._is_stranger(name, node_id)
+        if is_stranger and not last_index:
+            self._dismiss(name)  # it was emptied
+        if self.is_foreign(theirs) or (is_stranger and self._has_other_origin(theirs)):
+            self._report(name)
+        elif name in self._met_at:
+            self._met_at = {other: met_at for other, met_at in self._met_at.items() if other != name}
+
+    def refusal(self, name: str, theirs: Lineage, is_last_check: bool) -> str | None:
+        """Return why a member is refused (rules 3 and 4), or None if it is accepted.
+
+        A caller with another history is refused only in the last check. Until then, it can say that it knows another
+        node at this address.
+        """
+        address = self._state.own_address
+        if self.is_foreign(theirs):
+            why = f"{name} and {address} have different histories. Keep both directories, and see their logs"
+            return why if is_last_check else None
+        if self.witnesses and name not in self.witnesses:
+            return f"{address} stands aside, because {self.witnesses[0]} knows another node at its address: see its log"
+        return None
+
+    def _report(self, name: str) -> None:
+        self._met_at = {**self._met_at, name: self._state.clock()}
+        self._state.warn(f"the history of {name}", two_histories(name), logging.ERROR)
+
+    # -- standing aside -----------------------------------------------------------------------------------------------
+
+    def on_identity_conflict(self, witness: str, theirs: Lineage) -> None:
+        """Handle a node's report that it knows another node at this address (rule 4). A stranger can't make one,
+        because this node has refused it first."""
+        state = self._state
+        has_other_history = self.is_foreign(theirs) or self._has_other_origin(theirs)
+        if has_other_history:
+            self._report(witness)
+        if state.log.last_index and not has_other_history:
+            return  # the witness has missed that the cluster counts on this node, or runs a release without rosters
+        is_founder = not self._member.joined_at and state.members.autopilot is None
+        if is_founder and witness in state.peers and witness not in self.witnesses:
+            self._stand_aside(witness)
+
+    def _stand_aside(self, witness: str) -> None:
+        self._member.set_witnesses([*self.witnesses, witness])
+        self._elections.step_down(self._state.term)
+        for peer in self._connected():
+            self._disconnect(peer)
+
+    def _dismiss(self, name: str) -> None:
+        """Stop standing aside for this member."""
+        if name in self.witnesses:
+            self._member.set_witnesses([witness for witness in self.witnesses if witness != name])
+
+    def _connected(self) -> list[Peer]:
+        return [peer for peer in self._state.peers.values() if peer.connected]
+
+    def _disconnect(self, peer: Peer) -> None:
+        self._transport.dropNode(peer.node)
+        self._transport.addNode(peer.node)  # the next handshake says why
+
+
+def _checksums(roster: Mapping[str, str]) -> dict[int, int]:
+    """Return a roster as a `Hello` has it, which is small and not encrypted."""
+    return {crc32(name.encode()): crc32(node_id.encode()) for name, node_id in roster.items()}
+
+
+def two_histories(other: str) -> str:
+    """Return what to tell the operator of a node that has met another history."""
+    return (
+        f"{other} has another history than this node, because founders were started with empty directories. Each "
+        "history may have writes that the other lacks, so delete no directory. If a volume is not mounted, mount it "
+        "and restart its node. Otherwise choose one history. If it has a leader, remove the other history's nodes from "
+        "it. If not, stop all nodes, and run `replidict recover` on its directories. Then start the other nodes with "
+        "new directories and join="
+    )

@@ -1,0 +1,72 @@
+"""Founders that lose their directories, beside nodes of releases that keep no roster."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from replidict.version import OLDEST
+from tests.compat import old_release
+from tests.support.clusters import wait_until
+from tests.support.processes import Process, equal_copies, own_addresses, start_all
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def founders(tmp_path: Path) -> Iterator[list[Process]]:
+    addresses = own_addresses(3)
+    nodes = [
+        Process(tmp_path / f"n{number}", address, addresses, timeout=60) for number, address in enumerate(addresses)
+    ]
+    yield nodes
+    for node in nodes:
+        node.kill()
+
+
+def wipe(node: Process) -> None:
+    node.kill()
+    shutil.rmtree(node.path)
+
+
+def stands_aside(node: Process, why: str) -> None:
+    wait_until(lambda: why in (node.status().get("waiting_for") or ""), "it stands aside")
+
+
+def test_the_oldest_release_keeps_a_wiped_founder_out(founders: list[Process]) -> None:
+    """The wiped founder believes it, and goes on once it has its directory back."""
+    old, intact, wiped = founders
+    old.tree = old_release.sources(OLDEST.version)
+    start_all(founders)
+    old.do("set", "key", "value")
+    assert equal_copies(founders) == {"key": "value"}
+    intact.kill()
+    wiped.kill()
+    volume = wiped.path.rename(wiped.path.with_name("volume"))
+    wiped.start()
+    stands_aside(wiped, f"{old.address} knows another node at its address")
+    wipe(wiped)
+    volume.rename(wiped.path)
+    start_all([old, wiped])
+    assert equal_copies([old, wiped]) == {"key": "value"}
+
+
+def test_a_second_history_stands_aside_for_an_origin_without_a_roster(founders: list[Process]) -> None:
+    """Release 0.8.0 sends its origin, so wiped founders can tell that it has another history."""
+    old, *wiped = founders
+    old.tree = old_release.sources("0.8.0")
+    start_all(founders)
+    old.do("set", "key", "first")
+    assert equal_copies(founders) == {"key": "first"}
+    old.close()
+    for node in wiped:
+        wipe(node)
+    start_all(wiped)
+    wiped[0].do("set", "key", "second")
+    old.start()
+    for node in wiped:
+        stands_aside(node, f"{old.address} has another history")
+    assert old.snapshot() == {"key": "first"}

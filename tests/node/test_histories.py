@@ -1,0 +1,212 @@
+"""What the messages about members advise can be done, with real nodes. The cluster then has its data, and survives the
+loss of a machine. `tests/simulator/test_histories.py` shows that histories never mix."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import NotCommitted, ReplicatedDict
+from replidict.node import founder_check
+from tests.support.clusters import QUICK, Dict, free_addresses, leader_of, node_of, wait_until
+from tests.support.command import recover
+
+CHOOSE_ONE = (
+    "delete no directory.*stop all nodes, and run `replidict recover` on its directories.*directories and join="
+)
+
+
+class Site:
+    """Machines with names of one letter, of which the first three are founders."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.addresses = dict(zip("abcde", free_addresses(5), strict=True))
+        self.nodes: dict[str, Dict] = {}
+
+    def path(self, name: str) -> Path:
+        return self._root / name
+
+    def start(self, names: str, peers: str = "abc") -> None:
+        for name in names:
+            self._open(name, peers=[self.addresses[each] for each in peers])
+
+    def _open(self, name: str, **how: Any) -> None:
+        address = self.addresses[name]
+        self.nodes[name] = ReplicatedDict(self.path(name), address=address, options=QUICK, timeout=60, **how)
+
+    def stop(self, names: str) -> None:
+        for name in names:
+            self.nodes.pop(name).close()
+
+    def write(self, value: str) -> None:
+        """Write a value, and wait until all running nodes have it."""
+        next(iter(self.nodes.values()))["key"] = value
+        for d in self.nodes.values():
+            d.barrier()
+
+    def run(self, names: str, value: str, peers: str = "abc") -> None:
+        """Start these nodes, write a value, and stop them."""
+        self.start(names, peers)
+        self.write(value)
+        self.stop(names)
+
+    def set_aside(self, names: str, label: str = "old") -> None:
+        for name in names:
+            self.path(name).rename(self.path(f"{name}-{label}"))
+
+    def says(self, name: str, advice: str) -> None:
+        """Wait until a node's status has this advice."""
+        d = self.nodes[name]
+        wait_until(lambda: bool(re.search(advice, d.status().waiting_for or "")), f"{name} says {advice}")
+
+    def join(self, names: str, member: str) -> None:
+        for name in names:
+            self._open(name, join=self.addresses[member])
+
+    def recover_from(self, name: str) -> None:
+        """Stop all nodes, recover one, and let the other founders join it with new directories."""
+        self.stop("".join(self.nodes))
+        assert recover(self.path(name), "--yes").exit_code == 0
+        self.start(name)
+        others = "abc".replace(name, "")
+        self.set_aside(others, "kept")
+        self.join(others, name)
+
+    def survives_with(self, value: str) -> None:
+        """Check that the running nodes are the voters, have this value, and go on without their leader."""
+        nodes = list(self.nodes.values())
+        wait_until(lambda: [member.voter for member in nodes[0].members()] == [True] * len(nodes), "all vote")
+        assert [d.get("key", linearizable=True) for d in nodes] == [value] * len(nodes)
+        wait_until(lambda: not any(d.status().other_cluster for d in nodes), "no other history is reported")
+        leader = leader_of(nodes)
+        self.stop(next(name for name, d in self.nodes.items() if d is leader))
+        self.write("goes on")
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setattr(founder_check, "FIRST_WAIT", 0.1)
+    site = Site(tmp_path)
+    yield site
+    site.stop("".join(site.nodes))
+
+
+def write_beside_the_data(site: Site) -> None:
+    """Start two founders without their volumes, and the third one after they have begun a second history."""
+    site.run("abc", "first")
+    site.set_aside("bc")
+    site.start("bc")
+    site.write("second")
+    site.start("a")
+    for name in "bc":
+        wait_until(lambda name=name: bool(node_of(site.nodes[name]).engine.roster.witnesses), "it stands aside")
+
+
+def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    """The empty founders stop taking writes once the data is back, and both sides report the other."""
+    write_beside_the_data(site)
+    for name, others in {"a": "bc", "b": "a", "c": "a"}.items():
+        expected = {site.addresses[each] for each in others}
+        wait_until(lambda d=site.nodes[name], e=expected: set(d.status().other_cluster) == e, "it is reported")
+        site.says(name, "delete no directory. If a volume is not mounted, mount it and restart its node")
+    with pytest.raises(NotCommitted, match="another history"):
+        site.nodes["b"].set("key", "third", timeout=0.1)
+
+    def reporters() -> set[str]:
+        return {each.getMessage().partition(": ")[0] for each in caplog.records if each.levelno == logging.ERROR}
+
+    wait_until(lambda: reporters() >= {site.addresses[name] for name in "abc"}, "all have logged an error")
+    site.stop("bc")
+    site.set_aside("bc", "empty")
+    for name in "bc":
+        site.path(f"{name}-old").rename(site.path(name))
+    site.start("bc")
+    site.survives_with("first")
+
+
+@pytest.mark.slow
+def test_the_witness_is_gone_for_good(site: Site) -> None:
+    """Founders that stand aside say what to do even after a restart, and their own history can be chosen."""
+    write_beside_the_data(site)
+    site.stop("abc")
+    site.start("bc")
+    site.says("b", CHOOSE_ONE)
+    site.recover_from("b")
+    site.survives_with("second")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "holder"), [(["ab"], "b"), (["bc", "ac"], "c")], ids=["a second history", "a forked history"]
+)
+def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: str) -> None:
+    """`a` loses its disk, and goes on with a founder that has never met it. `recover` doesn't choose for you."""
+    for names in before:
+        site.run(names, f"written by {names}")
+    site.set_aside("a")
+    site.run("abc".replace(holder, ""), "other")
+    site.start("bc")
+    for name in "bc":
+        site.says(name, CHOOSE_ONE)
+    site.stop("bc")
+    assert "has another history" in recover(site.path("b"), site.path("c"), "--yes").output
+    site.recover_from(holder)
+    site.survives_with(f"written by {before[-1]}")
+
+
+@pytest.mark.slow
+def test_one_disk_is_lost(site: Site) -> None:
+    """The intact majority goes on, and the wiped founder is removed and joins anew."""
+    site.run("abc", "first")
+    site.set_aside("c")
+    site.start("abc")
+    site.says("c", f"remove {site.addresses['c']} from the cluster, then start it with a new directory and join=")
+    site.nodes["a"].remove_peer(site.addresses["c"])
+    site.stop("c")
+    site.set_aside("c", "empty")
+    site.join("c", "a")
+    site.survives_with("first")
+
+
+@pytest.mark.slow
+def test_two_disks_are_lost(site: Site) -> None:
+    """The wiped founders have no majority to remove them, so every node names `recover`."""
+    site.run("abc", "first")
+    site.set_aside("bc")
+    site.start("a")
+    for name in "bc":
+        site.start(name)
+        site.says(name, "too few voters are left.*`replidict recover` on a directory that has the data")
+    site.says("a", "gone for good, see `replidict recover")
+    site.recover_from("a")
+    site.survives_with("first")
+
+
+@pytest.mark.slow
+def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    """The new machine joins, and the dead one is removed."""
+    site.run("abc", "first")
+    site.start("abd", peers="abd")
+    site.says("d", "with join=.* and remove any member that it replaces")
+    wait_until(lambda: "until you remove it with remove_peer()" in caplog.text, "the members say so, too")
+    site.stop("d")
+    site.join("d", "a")
+    site.nodes["a"].remove_peer(site.addresses["c"])
+    site.survives_with("first")
+
+
+@pytest.mark.slow
+def test_the_list_shrinks_from_five_to_three(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    """The two that are no longer listed are removed."""
+    site.run("abcde", "first", peers="abcde")
+    site.start("abc")
+    wait_until(lambda: "until you remove it with remove_peer()" in caplog.text, "the members say what to do")
+    for name in "de":
+        site.nodes["a"].remove_peer(site.addresses[name])
+    site.survives_with("first")

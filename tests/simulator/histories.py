@@ -1,0 +1,441 @@
+"""Tries every order in which founders with `peers=` are started, stopped, wiped and given an old directory back.
+
+    python -m tests.simulator.histories               run all searches
+    python -m tests.simulator.histories "ab Ac bc"    tell one story
+
+A step names the nodes that run next, and the others are killed. `a` keeps running or is started, `A` is started with an
+empty directory, and `a*` with its previous one. The nodes settle, and each one that has a leader writes a key and makes
+a linearizable read. A step may end with an event:
+
+    :a   a is cut off from the others      :+   the leader adds a read replica
+    :ab  the link between a and b is cut   :-   the leader removes a founder that is down
+    :s   all nodes compact their logs, so that whoever lacks entries needs a snapshot
+
+A story is not continued if it has failed, or if another one has led to the same situation, apart from the nodes' names.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import logging
+import random
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from replidict.errors import ReplidictError
+from replidict.local_copy.reads import Read
+from replidict.messages.peer_messages import AddMember, RemoveMember
+from replidict.options import Options
+from replidict.runtime.threads import Call
+from replidict.status import Status
+from replidict.testing.simulator.loop import Violation
+from replidict.testing.simulator.machine import Disk, Machine, World
+from tests.simulator.damaged_machine import compact
+from tests.simulator.member_scenarios import change
+from tests.simulator.scenarios import put
+
+INVARIANTS = {
+    "mixed": "a node has an acknowledged write, but not the writes that came before it",
+    "erased": "a directory has lost an acknowledged write",
+    "stale": "a linearizable read lacks a write that has just been acknowledged",
+    "stopped": "a member has stopped for good, although its directory is intact",
+    "serves": "a founder writes or reads, although it has met one with an acknowledged write that it lacks",
+    "harmed": "there is only one history, and a majority of founders that were never wiped can't write",
+    "stuck": "a majority that has written before can't write, although the other directories are empty or replaced",
+    "silent": "two nodes with different histories have met, and one of them has no status().other_cluster",
+}
+
+OPTIONS = Options(snapshot_retain=0, election_timeout=1.0, heartbeat=0.3)
+
+SETTLE = 7.0
+"""Longer than a founder's first wait and an election, in simulated seconds."""
+
+Keys = tuple[str, ...]
+"""Acknowledged keys, in the order in which they were written."""
+
+
+class Search(NamedTuple):
+    """The limits of a search. `wipes`, `remounts` and `events` are for a whole story."""
+
+    founders: int = 3
+    steps: int = 4
+    wipes: int = 2
+    remounts: int = 1
+    events: int = 0
+    seed: int = 0
+
+
+SEARCHES = [
+    *(Search(seed=seed) for seed in range(3)),
+    *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
+    Search(steps=3, remounts=0, events=1),
+    *(Search(founders=5, steps=3, remounts=0, seed=seed) for seed in range(3)),
+]
+
+
+@dataclass(eq=False)
+class Directory:
+    """What was last seen in one directory of a founder."""
+
+    name: str
+    disk: Disk
+    is_used: bool = False
+    keys: Keys = ()
+    known_ids: frozenset[str] = frozenset()
+    position: tuple[int, int] = (0, 0)
+    details: tuple[object, ...] = ()
+
+
+def is_prefix(one: Keys, other: Keys) -> bool:
+    return other[: len(one)] == one
+
+
+def have_forked(one: Directory, other: Directory) -> bool:
+    return not is_prefix(one.keys, other.keys) and not is_prefix(other.keys, one.keys)
+
+
+class Story:
+    """Founders, all directories that they have had, and the writes that were acknowledged."""
+
+    def __init__(self, search: Search, directory: Path) -> None:
+        self.search = search
+        self.names = "abcde"[: search.founders]
+        hosts = random.Random(search.seed).sample(self.names, len(self.names))  # their order decides who dials
+        self.addresses = [f"{host}-{name}:1" for host, name in zip(hosts, self.names, strict=True)]
+        self.world = World(search.seed, self.addresses, OPTIONS, directory, keep_trace=1, shows_messages=False)
+        self.machines = dict(zip(self.names, self.world.machines.values(), strict=True))
+        self.directories = {name: [Directory(name, machine.disk)] for name, machine in self.machines.items()}
+        """The last of each list is mounted."""
+        self.told: list[str] = []
+        self._acknowledged: dict[str, Keys] = {}  # for each key, all keys up to it
+        self._numbers = itertools.count()
+        self._removed: set[str] = set()
+        self._cut: list[tuple[str, str]] = []
+        self._met: set[tuple[Directory, Directory]] = set()  # the pairs that have met after they had forked
+        self._teams: list[set[Directory]] = []  # those that have written in one step
+        for machine in self.machines.values():
+            machine.differs = True  # it may stop itself, which `_broken` reports
+            machine.status_at = partial(self._status_at, machine)
+
+    def _status_at(self, asker: Machine, address: str) -> Call[Status]:
+        def answer() -> Status:
+            node = self.world.machines[address].node
+            if node is None or (asker.address, address) in self._cut:
+                raise ReplidictError("no answer")
+            return node.status()
+
+        call = Call(answer)
+        self.world.loop.after(0.01, call.run)
+        return call
+
+    def _running(self) -> str:
+        return "".join(name for name in self.names if self.machines[name].node)
+
+    def _mounted(self, names: str) -> list[Directory]:
+        return [self.directories[name][-1] for name in names]
+
+    def _wait(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
+        self.world.loop.run_until(self.world.loop.now + seconds, until)
+
+    # -- steps --------------------------------------------------------------------------------------------------------
+
+    def take(self, step: str) -> None:
+        """Take a step. Raises `Violation`."""
+        self.told.append(step)
+        nodes, _, event = step.partition(":")
+        self._partition(event if set(event) <= set(self.names) else "")
+        self._start_only(nodes)
+        started = self._running()
+        self._wait(0.05)
+        self._wait(SETTLE, self._is_settled)
+        writers = "".join(name for name in started if self._write(name))
+        reads = {name: keys for name in started if (keys := self._read(name)) is not None}
+        self._administer(event)
+        for invariant in self._broken(started, writers, reads):
+            raise Violation(invariant, f'after "{" ".join(self.told)}", {INVARIANTS[invariant]}')
+
+    def _partition(self, names: str) -> None:
+        self.world.network.unblock(self._cut)
+        links = itertools.permutations(self.names, 2)
+        cut = [link for link in links if names and set(names) <= set(link)]
+        self._cut = [(self.machines[one].address, self.machines[other].address) for one, other in cut]
+        self.world.network.block(self._cut)
+
+    def _can_meet(self, one: str, other: str) -> bool:
+        return (self.machines[one].address, self.machines[other].address) not in self._cut
+
+    def _start_only(self, nodes: str) -> None:
+        words = {word[0].lower(): word for word in re.findall(r"\w\*?", nodes)}
+        for name, machine in self.machines.items():
+            if words.get(name) != name:
+                machine.crash()
+        for name, word in words.items():
+            machine = self.machines[name]
+            directories = self.directories[name]
+            if word.endswith("*"):
+                directories.append(directories.pop(-2))
+            elif word.isupper():
+                directories.append(Directory(name, machine._new_disk(self.world.founding(self.addresses))))
+            if machine.node is None:
+                directories[-1].is_used = True
+                machine.disk = directories[-1].disk
+                machine.start()
+
+    def _is_settled(self) -> bool:
+        """Whether all running nodes are connected to each other, and follow a leader."""
+        states = [machine.node.engine.state for machine in self.machines.values() if machine.node]
+        if self._cut or not all(state.leader for state in states) or not any(state.is_leader for state in states):
+            return False
+        return all(sum(peer.connected for peer in state.peers.values()) == len(states) - 1 for state in states)
+
+    def _has_leader(self, name: str) -> bool:
+        node = self.machines[name].node
+        return node is not None and node.engine.state.leader is not None
+
+    def _write(self, name: str) -> bool:
+        """Write a new key on a node. Returns whether that was acknowledged."""
+        if not self._has_leader(name):
+            return False
+        key = f"<{name}{next(self._numbers)}>"
+        node = self.machines[name].node
+        write = put(self.machines[name], 0, key=key)
+        self._wait(2.0, lambda: write.answered)
+        if key not in node.machine.items:
+            return False
+        self._acknowledged[key] = ()
+        self._acknowledged[key] = self._applied(name)
+        return True
+
+    def _read(self, name: str) -> Keys | None:
+        """Return what a linearizable read on a node sees, or None if it fails."""
+        if not self._has_leader(name):
+            return None
+        read = Read(lambda: None)
+        self.machines[name].node.reads.submit(read)
+        self._wait(2.0, lambda: read.answered)
+        return self._applied(name) if read.answered and read.error is None else None
+
+    def _applied(self, name: str) -> Keys:
+        items = self.machines[name].node.machine.items
+        return tuple(sorted(items.keys() & self._acknowledged.keys(), key=lambda key: items[key].revision))
+
+    def _stored(self, name: str) -> Keys:
+        engine = self.machines[name].node.engine
+        entries = engine.log.entries_from(engine.state.last_applied + 1, sys.maxsize)
+        logged = re.findall(r"<\w\d+>", "".join(entry.command.decode("latin-1") for entry in entries))
+        return (*self._applied(name), *(key for key in logged if key in self._acknowledged))
+
+    def _administer(self, event: str) -> None:
+        running = [self.machines[name] for name in self._running()]
+        leader = next((machine for machine in running if machine.node.engine.state.is_leader), None)
+        down = [name for name in self.names if name not in self._running()]
+        if event == "s":
+            for machine in running:
+                compact(machine)
+        elif event == "+" and leader is not None:
+            change(leader, AddMember("replica:1", voter=False))
+        elif event == "-" and leader is not None:
+            self._removed.add(down[0])
+            change(leader, RemoveMember(self.machines[down[0]].address))
+        self._wait(0.5 if event else 0.05)
+
+    # -- invariants ---------------------------------------------------------------------------------------------------
+
+    def _broken(self, started: str, writers: str, reads: dict[str, Keys]) -> Iterator[str]:
+        running = self._running()
+        if set(started) - set(running) - self._removed:
+            yield "stopped"
+        for directory in self._mounted(running):
+            yield from self._inspect(directory)
+        latest = self._acknowledged[[*self._acknowledged][-1]] if writers else ()
+        if not all(is_prefix(latest, keys) for keys in reads.values()):
+            yield "stale"
+        yield from self._check_meetings(running, {*writers, *reads})
+        if not self._cut:
+            yield from self._check_progress(running, writers)
+        self._teams.append(set(self._mounted(writers)))
+
+    def _inspect(self, directory: Directory) -> Iterator[str]:
+        keys = self._stored(directory.name)
+        if set(directory.keys) - set(keys):
+            yield "erased"
+        if any(self._acknowledged[key] != keys[:end] for end, key in enumerate(keys, 1)):
+            yield "mixed"
+        engine = self.machines[directory.name].node.engine
+        log = engine.log
+        members = engine.state.members
+        directory.keys = keys
+        directory.known_ids = frozenset({*engine.store.member.pins.node_ids.values(), *members.node_ids.values()})
+        directory.position = log.last_term, log.last_index
+        directory.details = len(engine.roster.witnesses), len(members.all), log.start.index > 0
+
+    def _check_meetings(self, running: str, serving: set[str]) -> Iterator[str]:
+        for one, other in itertools.permutations(self._mounted(running), 2):
+            are_members = not self._removed & {one.name, other.name}
+            if are_members and have_forked(one, other) and self._can_meet(one.name, other.name):
+                self._met.add((one, other))
+                if not self.machines[one.name].node.status().other_cluster:
+                    yield "silent"
+        mounted = self._mounted(self.names)
+        for one, other in self._met:
+            is_serving = one in mounted and one.name in serving
+            must_stand_aside = other in mounted and self._is_wiped_for(other, one)
+            if is_serving and must_stand_aside and not self._is_wiped_for(one, other):
+                yield "serves"
+
+    def _is_wiped_for(self, judge: Directory, judged: Directory) -> bool:
+        """Whether the history of `judge` has had another directory at the address of `judged`."""
+        others = [each for each in self.directories[judged.name] if each is not judged and each.keys]
+        return any(not have_forked(each, judge) for each in others)
+
+    def _check_progress(self, running: str, writers: str) -> Iterator[str]:
+        voters = set(self.names) - self._removed
+        longest = max(self._acknowledged.values(), key=len, default=())
+        if all(is_prefix(keys, longest) for keys in self._acknowledged.values()):
+            intact = {name for name in voters & set(running) if len(self.directories[name]) == 1}
+            if 2 * len(intact) > len(voters) and not intact <= set(writers):
+                yield "harmed"
+        can_write = running == self.names and not self._removed and any(map(self._is_unopposed, self._teams))
+        if can_write and not writers:
+            yield "stuck"
+
+    def _is_unopposed(self, team: set[Directory]) -> bool:
+        """Whether a majority of the mounted directories is of this team, and the others are empty or were replaced."""
+        mounted = set(self._mounted(self.names))
+        members = team & mounted
+        if 2 * len(members) < len(mounted) or any(have_forked(*pair) for pair in itertools.combinations(members, 2)):
+            return False
+        others = [each for each in mounted - team if each.position[1]]
+        return all(self._is_wiped_for(member, other) for member in members for other in others)
+
+    # -- searching ----------------------------------------------------------------------------------------------------
+
+    def next_steps(self) -> list[str]:
+        """Return the steps that the search allows now. Of those that differ only by the names, one is enough."""
+        situations = self._situations()
+        least = min(situations.values())
+        orders = [order for order, situation in situations.items() if situation == least]
+        steps = {}
+        for words in itertools.product(*map(self._words, self.names)):
+            running = [name for name, word in zip(self.names, words, strict=True) if word]
+            for event in self._events(running):
+                step = "".join(words) + event
+                if self._is_allowed(step, running):
+                    shape = min(self._renamed(words, event, order) for order in orders)
+                    steps.setdefault(shape, step)
+        return list(steps.values())
+
+    def _words(self, name: str) -> list[str]:
+        directories = self.directories[name]
+        words = [name, ""]
+        if directories[-1].is_used:
+            words.append(name.upper())
+        if len(directories) > 1:
+            words.append(f"{name}*")
+        return words
+
+    def _events(self, running: list[str]) -> list[str]:
+        if len(running) < len(self.names):
+            return ["", ":s", ":+", ":-"]
+        links = [f":{one}{other}" for one, other in itertools.combinations(running, 2)]
+        return ["", ":s", ":+", *(f":{name}" for name in running), *links]
+
+    def _is_allowed(self, step: str, running: list[str]) -> bool:
+        search = self.search
+        story = "".join([*self.told, step])
+        has_few_faults = sum(map(str.isupper, story)) <= search.wipes and story.count("*") <= search.remounts
+        changes_something = step != self._running() or bool(self._cut)
+        has_majority = 2 * len(running) > len(self.names)
+        return has_few_faults and story.count(":") <= search.events and changes_something and has_majority
+
+    def _renamed(self, words: tuple[str, ...], event: str, order: str) -> str:
+        names = str.maketrans(order + order.upper(), self.names + self.names.upper())
+        return repr((sorted(word.translate(names) for word in words), sorted(event.translate(names))))
+
+    def situation(self) -> str:
+        """Describe all that may matter for the future, apart from the nodes' names and the sizes of terms and logs."""
+        story = "".join(self.told)
+        return repr((story.count("*"), story.count(":"), min(self._situations().values())))
+
+    def _situations(self) -> dict[str, str]:
+        return {"".join(order): self._described(order) for order in itertools.permutations(self.names)}
+
+    def _described(self, order: tuple[str, ...]) -> str:
+        running = self._running()
+        every = [each for name in order for each in self.directories[name]]
+        pairs = list(itertools.product(every, repeat=2))
+        return repr((
+            [(name in running, name in self._removed, len(self.directories[name])) for name in order],
+            [self._can_meet(one, other) for one, other in itertools.combinations(order, 2)],
+            [(each.is_used, bool(each.keys), each.details) for each in every],
+            [(other.disk.node_id in one.known_ids, is_prefix(one.keys, other.keys)) for one, other in pairs],
+            [one.position < other.position for one, other in pairs if have_forked(one, other)],
+        ))  # fmt: skip
+
+    def destroy(self) -> None:
+        self.world.destroy()
+        for directories in self.directories.values():
+            for directory in directories:
+                directory.disk.destroy()
+
+
+@contextmanager
+def told(steps: str, search: Search) -> Iterator[Story]:
+    """Yield the story after these steps. Raises `Violation`."""
+    with TemporaryDirectory() as directory:
+        story = Story(search, Path(directory))
+        try:
+            for step in steps.split():
+                story.take(step)
+            yield story
+        finally:
+            story.destroy()
+
+
+def run_search(search: Search) -> tuple[int, list[str]]:
+    """Search breadth first. Returns the number of stories, and the failures."""
+    with told("", search) as story:
+        pending = story.next_steps()
+    seen = set()
+    failures = []
+    for steps in pending:  # this list grows
+        try:
+            with told(steps, search) as story:
+                if len(story.told) < search.steps and (situation := story.situation()) not in seen:
+                    seen.add(situation)
+                    pending += [f"{steps} {step}" for step in story.next_steps()]
+        except Violation as violation:
+            failures.append(str(violation) if violation.invariant in INVARIANTS else f'"{steps}": {violation}')
+    return len(pending), failures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("story", nargs="?")
+    parser.add_argument("--founders", type=int, default=3, help="of the story")
+    parser.add_argument("--seed", type=int, default=0, help="of the story")
+    arguments = parser.parse_args()
+    logging.disable(logging.CRITICAL)
+    if arguments.story:
+        with told(arguments.story, Search(arguments.founders, seed=arguments.seed)) as story:
+            for name, directories in story.directories.items():
+                print(name, *directories[-1].keys)
+        return
+    has_failed = False
+    for search in SEARCHES:
+        count, failures = run_search(search)
+        print(f"{search}: {len(failures)} of {count} stories fail", *failures, sep="\n    ", flush=True)
+        has_failed = has_failed or bool(failures)
+    sys.exit(has_failed)
+
+
+if __name__ == "__main__":
+    main()

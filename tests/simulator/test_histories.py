@@ -1,0 +1,58 @@
+"""Two histories of a cluster never mix, in whatever order its founders are started, stopped and wiped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from unittest import mock
+
+import pytest
+
+from replidict.testing.simulator.loop import Violation
+from tests.simulator.histories import INVARIANTS, Search, run_search, told
+from tests.simulator.mutants.mutant import Replacements
+from tests.simulator.mutants.roster import ROSTER_MUTANTS, old_leaders
+
+pytestmark = pytest.mark.simulated
+
+
+@contextmanager
+def replaced(replacements: Replacements) -> Iterator[None]:
+    with ExitStack() as stack:
+        for owner, attribute, replacement in replacements:
+            stack.enter_context(mock.patch.object(owner, attribute, replacement))
+        yield
+
+
+def tell(steps: str) -> None:
+    with told(steps, Search()):
+        pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "search",
+    [
+        Search(steps=4, wipes=1, remounts=0),
+        Search(steps=3, seed=1),
+        Search(steps=2, remounts=0, events=1, seed=2),
+        Search(founders=5, steps=2, wipes=3, remounts=0),
+    ],
+    ids=["one lost disk", "remounts", "events", "five founders"],
+)
+def test_histories_never_mix(search: Search) -> None:
+    """No story breaks an invariant. `python -m tests.simulator.histories` tries longer ones."""
+    stories, failures = run_search(search)
+    assert stories > 20
+    assert not failures
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("name", ROSTER_MUTANTS)
+def test_each_rule_is_needed(name: str) -> None:
+    """The rule's story ends well with it, and breaks an invariant without it."""
+    story, remove, has_old_leaders = ROSTER_MUTANTS[name]
+    with replaced(old_leaders() if has_old_leaders else iter(())):
+        tell(story)
+        with replaced(remove()), pytest.raises(Violation, match="|".join(INVARIANTS)):
+            tell(story)
