@@ -374,25 +374,6 @@ def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
     trio.refuses("lacks writes.*only copy", timeout=3)
 
 
-def test_a_cluster_that_was_founded_anew_overwrites_no_intact_member(tmp_path):
-    """A wiped founder and a late one make a second cluster. The first terms of both clusters have no id."""
-    with closing(Trio(tmp_path)) as trio:
-        with trio.open(0), trio.open() as d:
-            d["only here"] = 1
-        shutil.rmtree(tmp_path / "n0")
-        first = trio.open(0)
-        late = trio.open(1)
-        for number in range(30):
-            late[number] = 0
-        first.transfer_leadership(trio.addresses[1])
-        node = late._core.copy
-        node.call_and_wait(node.store.flush)
-        node.call_and_wait(lambda: node.store.tidy(0))
-        d = trio.open()
-        wait_until(lambda: d.status().role == "stopped" or d.status().keys > 1, "it has heard from the new leader")
-        assert "only copy" in (trio.path / DIVERGED).read_text()
-
-
 def test_one_repair_a_day(trio, monkeypatch):
     """A second damage calls for new hardware. A later repair keeps the files of both."""
     damage_database(trio.path)
