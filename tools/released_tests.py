@@ -1,9 +1,9 @@
 """Runs an earlier release's own tests of the public API against the present code.
 
-    python -m tools.released_tests 0.8.0 [ARGUMENTS FOR PYTEST]
+    python -m tools.released_tests 0.8.0 [PATH ...]
 
-The tests' imports are mapped to the present modules. Warnings don't count. The command fails if a test fails that
-`released_tests.toml` doesn't explain.
+The tests' imports are mapped to the present modules. A test that fails runs again with warnings allowed. The command
+fails if it still fails, unless `released_tests.toml` explains that.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import sys
 import tarfile
 import tempfile
 import tomllib
-from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
@@ -108,36 +107,40 @@ def unpack(release: str, tree: Path) -> None:
         (tree / name).symlink_to(ROOT / name)
 
 
-def failures(tree: Path, arguments: list[str]) -> list[str]:
+def failures(tree: Path, *arguments: str) -> set[str]:
     """Run pytest, and return the ids of the tests that have failed."""
-    folders = [] if any(each.startswith("tests/") for each in arguments) else PUBLIC
     command = [sys.executable, "-m", "pytest", "-m", "not slow", "--continue-on-collection-errors", "--tb=short"]
-    command += ["-W", "default::UserWarning"]  # a new warning is allowed, and must not hide the rest of its test
-    command += ["--numprocesses=3", "--dist=loadfile", *(each for each in folders if (tree / each).exists())]
-    status = subprocess.run([*command, *arguments], cwd=tree, check=False).returncode
+    command += ["--numprocesses=3", "--dist=loadfile", *arguments]
+    status = subprocess.run(command, cwd=tree, check=False).returncode
     if status not in (0, 1):
         raise SystemExit(f"pytest could not run the tests, and exited with {status}")
-    return sorted(json.loads((tree / ".pytest_cache/v/cache/lastfailed").read_text())) if status else []
+    return set(json.loads((tree / ".pytest_cache/v/cache/lastfailed").read_text())) if status else set()
 
 
-def explained(release: str) -> Iterator[str]:
-    """Yield the patterns of the tests that may fail."""
-    for entry in tomllib.loads(EXPLAINED.read_text())["failure"]:
-        if release in entry["releases"]:
-            yield from entry["tests"]
+def is_explained(test: str, release: str) -> bool:
+    entries = tomllib.loads(EXPLAINED.read_text())["failure"]
+    patterns = [pattern for entry in entries if release in entry["releases"] for pattern in entry["tests"]]
+    return any(fnmatchcase(test.partition("[")[0], pattern) for pattern in patterns)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.released_tests", description=__doc__.partition("\n")[0])
     parser.add_argument("release", choices=COMMITS)
-    options, for_pytest = parser.parse_known_args()
+    parser.add_argument("paths", nargs="*", default=PUBLIC, help="only these files or folders of the release's tests")
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="replidict-released-") as folder:
-        unpack(options.release, Path(folder))
-        failed = failures(Path(folder), for_pytest)
-    patterns = list(explained(options.release))
-    unexplained = [test for test in failed if not any(fnmatchcase(test.partition("[")[0], each) for each in patterns)]
-    print(f"{len(failed)} tests failed, of which {EXPLAINED.name} doesn't explain {len(unexplained)}")
-    print(*unexplained, sep="\n")
+        tree = Path(folder)
+        unpack(options.release, tree)
+        paths = [path for path in options.paths if (tree / path).exists()]
+        if not paths:
+            parser.error(f"release {options.release} has none of these tests")
+        failed_at_first = failures(tree, *paths)
+        # The tests turn warnings into errors, but a new warning is allowed.
+        failed = failures(tree, "--last-failed", "-Wdefault::UserWarning", *paths) if failed_at_first else set()
+    print("Passed when run again with warnings allowed:", *sorted(failed_at_first - failed), sep="\n  ")
+    unexplained = sorted(test for test in failed if not is_explained(test, options.release))
+    summary = f"{len(failed)} tests failed, of which {EXPLAINED.name} doesn't explain {len(unexplained)}"
+    print(summary, *unexplained, sep="\n  ")
     return bool(unexplained)
 
 
