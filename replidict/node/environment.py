@@ -34,8 +34,9 @@ class Environment:
     """Asks the node's owner to take a step soon. Any thread may call it."""
     free_bytes: Callable[[Path], int]
     """Returns how much room is left on the disk of a directory. Raises `OSError`."""
-    new_origin: Callable[[], str] = secrets.token_hex
-    """Returns an origin for a new cluster. Nobody must be able to guess it (see `proofs.token_refusal_mac`)."""
+    new_origin: Callable[[], str] = lambda: secrets.token_hex(16)
+    """Returns an origin for a new cluster. Nobody must be able to guess it (see `proofs.token_refusal_mac`). It
+    must not exceed 64 characters: HMAC would then use its hash as the key, and a `Hello` shows that hash."""
     boot_id: str | None = None
     """Identifies `clock` across restarts (see `operating_system.boot_id`)."""
     memory: int | None = None

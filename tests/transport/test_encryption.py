@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hmac
 import os
+import secrets
 import select
 import socket
 import ssl
@@ -23,6 +25,7 @@ from replidict.transport import dialing
 from replidict.transport.certificate import make_certificate
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello, Proof
+from replidict.transport.proofs import token_refusal_mac
 from replidict.transport.sockets import HANDSHAKES_PER_TICK
 from tests.support.clusters import QUICK, STEADY, node_of, open_member, wait_until
 from tests.support.command import out
@@ -83,6 +86,17 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
     for seen in (b"".join(relay.seen for relay in between.values()), *(relay.seen for relay in relays)):
         assert len(seen) > 1000
         assert not any(text.encode() in seen for text in ("hidden", SECRET, token[-64:], origin))
+
+
+def test_the_hash_of_the_origin_does_not_sign_a_refusal(tmp_path, monkeypatch):
+    """That hash is sent unencrypted, and HMAC uses a long key's hash instead of the key. Python may make its default
+    token longer at any time."""
+    monkeypatch.setattr(secrets, "DEFAULT_ENTROPY", 64)
+    with open_member(tmp_path, free_addresses(1), 0, secret=SECRET, timeout=60) as d:
+        d.create_token("program", write=["key"])
+        node = node_of(d)
+        forged = hmac.digest(node.engine.lineage().origin, b"replidict token refusal ", "sha256")
+        assert forged != token_refusal_mac(node.origin, b"")
 
 
 def test_a_relay_that_ends_tls_is_found_out(node, credentials):
