@@ -466,9 +466,10 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
     """A follower gets a snapshot, and then the entries that were written meanwhile, even if these are many more than
     the leader normally retains, and even if the leader doesn't hear from the follower for a while."""
     slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_PIECES", 1)]
-    small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 500)]
+    # The leader waits as long as the sending took. Small pieces make that longer than the silence and a reconnection.
+    small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 300)]
     settings = [(install_snapshot, "GIVE_UP_AFTER", 2)]
-    with limits.in_force([*slow, *small, *settings]), new_cluster(3, 3, Options(log_retain=20)) as cluster:
+    with limits.in_force([*slow, *small, *settings]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
         cluster.start()
         leader = a_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
@@ -497,6 +498,7 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         write_for(6)
         assert behind.snapshots.installed == 1
         assert ahead.state.last_applied - behind.state.last_applied < 20
+        write_for(2, lambda: len(ahead.log) < 50)  # the log is compacted in steps
         assert len(ahead.log) < 50
 
 
