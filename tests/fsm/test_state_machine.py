@@ -212,7 +212,7 @@ def test_what_only_this_machine_raises(error: type[Exception], where: str, opera
     machine = holding(cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1))
 
     def trace(frame: FrameType, event: str, argument: object) -> None:
-        if frame.f_code.co_name == where and "machine" in frame.f_code.co_filename:
+        if frame.f_code.co_name == where and frame.f_globals["__name__"].startswith("replidict.fsm."):
             raise error("mine")
 
     before = sys.gettrace()
