@@ -28,7 +28,8 @@ MUST_GROW = {
 
 PACKAGE = re.escape(str(Path(replidict.__file__).parent))
 COUNTED = re.compile(
-    rf"{PACKAGE}.(api|machine(?!.key_runs)|operations|schedules|server.feeds|copy.(key_ranges|usage|watch_history))"
+    rf"{PACKAGE}.(api|calls|fsm(?!.key_runs)|local_copy.(key_ranges|usage|watch_history)"
+    r"|node.serving.(chunks|\w*feed|pending_queries))"
 )
 """The code that handles keys. The work of the rest, such as heartbeats, depends on the time that a call takes.
 `KeyRuns` makes one binary search for each 4,000 keys, which would count because a test makes its runs much shorter."""

@@ -359,7 +359,7 @@ def test_evicted_keys_leave_nothing_in_memory():
             machine.take_changes().digest()
             machine.take_events()
             if turn in (9, 59):
-                traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*machine*")]).traces
+                traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*fsm*")]).traces
                 used.append(sum(trace.size for trace in traces))
     finally:
         tracemalloc.stop()
