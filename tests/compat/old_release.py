@@ -27,6 +27,8 @@ COMMITS = {
 }
 PEERS = [release for release, level in EARLIER_LEVELS.items() if level >= OLDEST.level]
 """The releases that form a cluster with this one."""
+PEERS_BY_LEVEL = [*{EARLIER_LEVELS[release]: release for release in PEERS}.values()]
+"""Of those, the latest with each feature level, for the long tests of levels and file formats."""
 PREVIOUS = PEERS[-1]
 LOWER = [release for release in PEERS if EARLIER_LEVELS[release] < LEVEL][-1]
 """The latest release with a lower feature level than this one."""

@@ -16,9 +16,14 @@ from tests.support.token_holder import Generator
 
 REPLAY = """
 import sys, msgspec
-from replidict.fsm.access import guard
-from replidict.fsm.values.codec import DEFAULT_CODEC
-from replidict.fsm.state_machine import StateMachine
+try:
+    from replidict.fsm.access import guard
+    from replidict.fsm.state_machine import StateMachine
+    from replidict.fsm.values.codec import DEFAULT_CODEC
+except ModuleNotFoundError:  # up to 0.8.0
+    from replidict.machine.access import guard
+    from replidict.machine.codec import DEFAULT_CODEC
+    from replidict.machine.state_machine import StateMachine
 print(guard.__file__)
 guard.LEASES_MAX = guard.REQUESTS_MAX = guard.SERIES_MAX = 2  # so that random batches reach the limits
 for log in msgspec.msgpack.decode(sys.stdin.buffer.read()):

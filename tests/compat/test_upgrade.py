@@ -292,7 +292,7 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
             assert d["k"] == 3 and not copy_of(d).machine.items
 
 
-@pytest.mark.parametrize("release", old_release.PEERS)
+@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
     """A cluster that both releases found together reaches the level of the older one."""
     first, second = own_addresses(2)
@@ -417,7 +417,7 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
             counts[key] = int(program.communicate(timeout=120)[0])
 
 
-@pytest.mark.parametrize("release", old_release.PEERS)
+@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, release: str) -> None:
     """With `max_feature_level`, the way back stays open when nothing old is left. Meanwhile, connected programs of both
     releases get no error, and each of their writes is applied once."""
@@ -455,7 +455,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
 
 
 @pytest.mark.parametrize("how", ["founded", "restored", "restored from its history", "recovered"])
-@pytest.mark.parametrize("release", old_release.PEERS)
+@pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
     """With `max_feature_level`, an earlier release opens what this one has founded, restored or recovered."""
     node = make.new(release)
