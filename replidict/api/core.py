@@ -241,6 +241,8 @@ def warn_of_attribute(d: object, name: str) -> None:
     # A subclass may use these names for its own attributes.
     if name in ("codec", "options", "timeout") and type(d).__module__.partition(".")[0] == "replidict":
         text = f"{name}= is an argument of ReplicatedDict: an attribute with this name changes nothing"
+        if name == "codec":
+            text += ". Another codec may be unable to read the existing values, so copy those into a new dict"
         warnings.warn(text, UserWarning, stacklevel=3)
 
 

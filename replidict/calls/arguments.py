@@ -175,7 +175,8 @@ def warn_of_address(path: object, address: str | None) -> None:
     if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
         warn_caller(
             f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
-            "always on disk. For a temporary one, give a tempfile.TemporaryDirectory(), or use replidict.testing"
+            "always on disk. For a temporary one, give the name of a tempfile.TemporaryDirectory(), or use "
+            "replidict.testing. That dict will begin empty"
         )
     elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         warn_caller(

@@ -269,7 +269,8 @@ def _is_calling(frame: FrameType, method: str) -> bool:
         return method == "__getitem__"
     # In the source, a call begins where the expression for its method does.
     start = attrgetter("positions.lineno", "positions.col_offset")
-    return any(each.argval == method and start(each) == start(running) for each in earlier)
+    attributes = [each for each in earlier if each.opname in ("LOAD_ATTR", "LOAD_METHOD")]
+    return any(each.argval == method and start(each) == start(running) for each in attributes)
 
 
 def _uses_of_result(code: CodeType, offset: int) -> tuple[_Use, ...]:

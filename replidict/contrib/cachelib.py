@@ -188,9 +188,9 @@ class ReplidictCache(BaseCache):
         """Apply `max_bytes` before these keys are written."""
         if self._max_bytes:
             if any(map(_is_session, keys)):
-                warn_of_sessions(self._prefix)
+                warn_of_sessions(self._opener(), self._prefix, self._own)
             if self._prefix == _DEFAULT_PREFIX:
-                warn_of_sharing(self._opener(), self._prefix)
+                warn_of_sharing(self._opener(), self._prefix, self._own)
             ensure_quota(self._opener(), self._own, self._max_bytes, within=self._prefix)
 
     def _prepared(self, key: str, value: Any) -> Any:

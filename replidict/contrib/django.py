@@ -334,9 +334,9 @@ class ReplidictCache(BaseCache):
         """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` has the caller's keys by those in the dict."""
         if self._max_bytes and self._chosen_prefix:
             if self._quota_covers_sessions:
-                warn_of_sessions(self._chosen_prefix)
+                warn_of_sessions(self._dict, self._chosen_prefix, self._prefix)
             elif self._quota_covers_others:
-                warn_of_sharing(self._dict, self._chosen_prefix)
+                warn_of_sharing(self._dict, self._chosen_prefix, self._prefix)
             ensure_quota(self._dict, self._prefix, self._max_bytes, within=self._chosen_prefix)
         if self._limited:
             self._cull(keys)

@@ -60,22 +60,26 @@ def ensure_quota(
     _ensured[id(d), prefix, max_bytes, is_supported] = d
 
 
-def warn_of_sessions(prefix: str) -> None:
-    """Warn that sessions are stored under an evicting quota."""
+def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, own: str) -> None:
+    """Warn that sessions are stored under an evicting quota. `own` is the prefix of that quota."""
     warnings.warn(
         f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: leave the sessions in this "
-        "cache, and move max_bytes to a cache with another prefix for the other entries",
+        f"cache, and move max_bytes to a cache with another prefix for the other entries. {_then_remove(d, own)}",
         stacklevel=1,
     )
 
 
-def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str) -> None:
+def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, own: str) -> None:
     """Warn that other caches use, or may well use, the prefix of a cache with `max_bytes`."""
     _warn_once(
         d,
         f"max_bytes also evicts the entries of every other cache with the prefix {prefix!r}, including sessions: give "
-        "this cache a prefix of its own",
+        f"this cache a prefix of its own. {_then_remove(d, own)}",
     )
+
+
+def _then_remove(d: ReplicatedDict[str, Any], own: str) -> str:
+    return f"The quota stays in the dict and keeps evicting until you run: {_command('remove', full_prefix(d, own))}"
 
 
 def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide: str, own: str) -> None:

@@ -59,6 +59,7 @@ KEPT = """
 __import__("functools").lru_cache(d.get)("list").append(3)
 __import__("collections").defaultdict(__import__("functools").partial(d.get, "list"))["any"].append(3)
 sorted(["list"], key=d.get).pop()
+get = __import__("functools").lru_cache(d.get); get("list").append(3)
 y = d["dict"]; y["n"] = 2
 y = z = d["dict"]; y["n"] = 2
 (y := d["dict"])["n"] = 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from types import SimpleNamespace
 
@@ -98,7 +99,7 @@ def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
 
 def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     """Evicting a session logs its user out. A prefix that other caches share gets a warning, too."""
-    with pytest.warns(UserWarning, match="logs their users out"):
+    with pytest.warns(UserWarning, match="logs their users out.*replidict quota remove cachelib/"):
         cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
 
     class Caches(dict):
@@ -113,3 +114,5 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
     for prefix in "cachelib/", "site/":
         assert f"every other cache with the prefix {prefix!r}" in caplog.text
+    advised = re.findall(r"until you run: replidict quota remove (\S+)", caplog.text)
+    assert sorted(advised) == [quota.prefix for quota in d.quotas()]
