@@ -79,7 +79,8 @@ def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, own: str) -> None:
 
 
 def _then_remove(d: ReplicatedDict[str, Any], own: str) -> str:
-    return f"The quota stays in the dict and keeps evicting until you run: {_command('remove', full_prefix(d, own))}"
+    command = _command("remove", full_prefix(d, own))
+    return f"The quota stays in the dict and keeps evicting, so once you have changed all processes, run: {command}"
 
 
 def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide: str, own: str) -> None:

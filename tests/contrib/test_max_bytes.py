@@ -114,5 +114,5 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
     for prefix in "cachelib/", "site/":
         assert f"every other cache with the prefix {prefix!r}" in caplog.text
-    advised = re.findall(r"until you run: replidict quota remove (\S+)", caplog.text)
+    advised = re.findall(r"all processes, run: replidict quota remove (\S+)", caplog.text)
     assert sorted(advised) == [quota.prefix for quota in d.quotas()]
