@@ -4,7 +4,6 @@ A stream is the log: it gives all commands one order, and each replica applies t
 replica stores a snapshot and deletes the commands before it. A replica that is new or behind restores that snapshot.
 Commands, results and snapshots must be values that the dict can store, of at most 4 MiB by default."""
 
-import logging
 import threading
 from typing import Any, Protocol
 
@@ -91,7 +90,6 @@ class Tickets(list[str]):
 
 
 if __name__ == "__main__":
-    logging.getLogger("replidict").setLevel(logging.ERROR)  # don't warn about the node that is killed
     with Cluster() as cluster:
         replicas = [Replica(d, f"node {i}", Tickets(), max_log=2) for i, d in enumerate(cluster)]
         print("ann gets ticket", replicas[0].execute("ann"))

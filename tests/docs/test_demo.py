@@ -141,7 +141,8 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
 def test_example(name: str, tmp_path: Path) -> None:
     """The example runs without a warning, prints the expected last line, and leaves nothing behind."""
     output = output_of(name, tmp_path, timeout=60)
-    assert re.fullmatch(DONE[name], output.splitlines()[-1]), output
+    printed = [line for line in output.splitlines() if ": no connection to " not in line]  # logged at any time
+    assert re.fullmatch(DONE[name], printed[-1]), output
     assert list(tmp_path.iterdir()) == []
 
 
