@@ -132,8 +132,8 @@ def main() -> int:
         tree = Path(folder)
         unpack(options.release, tree)
         paths = [path for path in options.paths if (tree / path).exists()]
-        if not paths:
-            parser.error(f"release {options.release} has none of these tests")
+        if options.paths is not PUBLIC and (missing := set(options.paths) - set(paths)):
+            parser.error(f"release {options.release} has no {min(missing)}")
         failed_at_first = failures(tree, *paths)
         # The tests turn warnings into errors, but a new warning is allowed.
         failed = failures(tree, "--last-failed", "-Wdefault::UserWarning", *paths) if failed_at_first else set()

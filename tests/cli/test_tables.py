@@ -183,6 +183,11 @@ def test_an_index_of_pandas_is_kept_unless_it_counts_the_rows():
     assert read(",sku\n10115,a\n1,b\n") == {"a": {"": "10115"}, "b": {"": "1"}}
 
 
+def test_a_byte_order_mark_within_a_cell_stays():
+    """Only one at the start of a row can be from a file that was appended."""
+    assert read('sku,a\nk,"x\n\ufeffy"\n') == {"k": {"a": "x\n\ufeffy"}}
+
+
 def test_a_space_within_a_name_says_nothing_of_the_cells():
     """Only spaces around the header's separators do."""
     assert read('sku,"price, net"\na, 3\n') == {"a": {"price, net": " 3"}}

@@ -128,6 +128,8 @@ def _rows(lines: Iterable[str], first_line: int, separator: str, **dialect: Any)
     lines_of_row: list[str] = []
 
     def remembered(text: str) -> str:
+        if not lines_of_row:
+            text = text.removeprefix("\ufeff")  # files that were joined may each have a byte order mark
         lines_of_row.append(text)
         return text
 
@@ -264,7 +266,6 @@ def _rows_below(header: _Row, lines: Iterator[str]) -> Iterator[_Row]:
     has_quoted_name = any(cell.startswith('"') for cell in header.text.split(separator))
     may_lack_quoting = separator in "\t|" and len(header.filled) > 1 and not has_quoted_name
     has_spaces = _has_spaces(header, f"{separator} ")
-    lines = (line.removeprefix("\ufeff") for line in lines)  # files that were joined may each have a byte order mark
     for row in _rows(lines, header.next_line, separator, skipinitialspace=has_spaces, strict=True):
         if may_lack_quoting and len(row.lines) > 1 and all(_is_whole_row(line, header) for line in row.lines):
             raise InvalidFile(
