@@ -462,7 +462,8 @@ class StateMachine(KeyMap):
 
     def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
         had_one = self._evictor.set_quota(op)
-        self._limited_by = self._limited_by or self.quotas
+        if type(self._limited_by) is not SizeLimit:
+            self._limited_by = self.quotas
         return had_one
 
     def _may_write(self, op: cmd.Operation) -> bool:

@@ -218,6 +218,14 @@ def test_calls_that_wait_for_the_copy(d):
     assert_steady([d], partial(fail_repeatedly, d, [lambda d, n: d.get(name(n)), _snapshot]))
 
 
+def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
+    with ReplicatedDict(tmp_path) as d:
+        d.set_quota("a/", 10**6, evict=True)
+        assert census([d])["QuotaTable"]
+        d.set_quota("a/", None)
+        assert not census([d])["QuotaTable"]
+
+
 def test_a_registration_keeps_no_old_values(tmp_path):
     """The history of a partial copy only says when the key was stored."""
     with alone(tmp_path, "connected-none", timeout=60) as d, d.register("key", "old") as registration:
