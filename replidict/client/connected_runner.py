@@ -23,7 +23,7 @@ from replidict.local_copy.runner import StopCallbacks
 from replidict.messages.peer_messages import Change, RemoveMember
 from replidict.options import Options
 from replidict.runtime.fork_hooks import workers_will_be_forked
-from replidict.runtime.poller import Poller, createPoller
+from replidict.runtime.poller import Poller, make_poller
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.security import Security, is_same
 from replidict.storage.backup import Backup, make_backup
@@ -145,5 +145,5 @@ class ConnectedRunner(RemoteRunner):
 
 
 def _network(security: Security) -> tuple[Poller, TcpDialer]:
-    poller = createPoller("auto")
+    poller = make_poller()
     return poller, TcpDialer(poller, security)

@@ -20,7 +20,7 @@ from replidict.local_copy.loop import LONGEST_PAUSE
 from replidict.messages import copy_messages as msg
 from replidict.options import Options
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.poller import createPoller
+from replidict.runtime.poller import make_poller
 from replidict.runtime.threads import clock
 from replidict.runtime.watchdog import Stuck, stuck_after
 from replidict.status import Status
@@ -56,7 +56,7 @@ class LocalLink(NodeLink):
         """`seek` returns a socket that is connected to a node, or None if no process runs the node at the moment. If
         `seek` raises an exception, the copy stops. `learn` is called with the `Attached` message of each node that
         accepts this process."""
-        super().__init__(machine, createPoller("auto"), "an attached process", clock, random.Random())
+        super().__init__(machine, make_poller(), "an attached process", clock, random.Random())
         self._options = options
         self._seek = seek
         self._learn = learn

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from replidict.runtime.fork_hooks import process_id
 
-__all__ = ["POLL_EVENT_TYPE", "Poller", "createPoller", "make_poller"]
+__all__ = ["POLL_EVENT_TYPE", "Poller", "make_poller"]
 
 FEW = 32
 """How many descriptors are watched with `poll`, which pays for each of them in every call."""
@@ -22,10 +22,10 @@ Callback = Callable[[int, int], object]
 
 
 def make_poller() -> Poller:
-    """Return a poller for a node. Only Linux has `epoll`, and gevent removes it."""
+    """Return a poller. Only Linux has `epoll`, and gevent removes it. Windows lacks `poll`, and eventlet removes it."""
     if sys.platform == "linux" and hasattr(select, "epoll"):
         return _CrowdPoller()
-    return SplitPoller() if sys.platform == "win32" else createPoller("auto")
+    return createPoller("poll") if hasattr(select, "poll") else SplitPoller()
 
 
 SELECT_MAX = 512
@@ -54,7 +54,8 @@ class SplitPoller(Poller):
     @override
     def unsubscribe(self, descr: int) -> None:
         if (poller := self._poller_of.pop(descr, None)) is not None:
-            poller.unsubscribe(descr)
+            # PySyncObj's `unsubscribe` would cause a `KeyError` if `select` has already reported this descriptor.
+            poller.subscribe(descr, lambda *_: None, 0)
             self._sizes -= Counter([poller])  # also forgets an empty poller, which Windows would refuse
 
     @override

@@ -1,5 +1,6 @@
 """The poller treats the first few descriptors and the crowd behind them alike."""
 
+import select
 import socket
 from contextlib import ExitStack
 
@@ -41,3 +42,23 @@ def test_events_arrive_for_many_sockets_until_they_are_unsubscribed(make, monkey
         for fd in fds:
             poller.unsubscribe(fd)
         assert events() == {}
+
+
+def test_without_poll_a_callback_may_unsubscribe_a_socket_that_is_ready(monkeypatch):
+    """Windows and eventlet only have `select`. A node closes an old connection when it accepts the peer's new one."""
+    for name in ("poll", "epoll"):
+        monkeypatch.delattr(select, name, raising=False)
+    poller = make_poller()
+    seen = []
+
+    def unsubscribe_all(descriptor, events):
+        seen.append(descriptor)
+        for each in pair:
+            poller.unsubscribe(each.fileno())
+
+    pair = socket.socketpair()
+    with pair[0], pair[1]:
+        for each in pair:
+            poller.subscribe(each.fileno(), unsubscribe_all, WRITE)
+        poller.poll(60)
+    assert len(seen) == 1
