@@ -30,6 +30,7 @@ from replidict.messages.failures import unpack
 from replidict.messages.peer_messages import encode
 from replidict.options import MiB, Options
 from replidict.runtime.cancellation import interruptible
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import sync, system_timeout
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
@@ -290,7 +291,7 @@ class Client:
         self.wrote = self.wrote or isinstance(request, msg.WriteRequest)
         try:
             self._socket.settimeout(request.timeout + GRACE)
-            self._socket.sendall(framed)
+            self._socket.sendall(framed, NO_SIGPIPE)
         except OSError as error:  # the request has no effect, because the node ignores an incomplete frame
             self._give_up(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
         except BaseException:
@@ -374,7 +375,7 @@ class Client:
         """Send what the session has queued, such as parts of the handshake."""
         if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
             self._socket.settimeout(_left(deadline))
-            self._socket.sendall(out)
+            self._socket.sendall(out, NO_SIGPIPE)
 
 
 def _call(target: Target, deadline: float) -> socket.socket:

@@ -37,6 +37,7 @@ from replidict.messages.peer_messages import Archived
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.operating_system import block_sigpipe
 from replidict.runtime.threads import OWN_THREADS, Call, HelperThread, Latch, OwnThread, clock
 from replidict.status import LEAST_LAG
 from replidict.storage.archive.upload import Uploader
@@ -335,5 +336,6 @@ class Archiving(HelperThread):
 
 
 def _work(jobs: SimpleQueue[Call[None] | None]) -> None:
+    block_sigpipe()
     while (job := jobs.get()) is not None:
         job.run()

@@ -21,16 +21,21 @@ from replidict.runtime.fork_hooks import in_forked_child
 SMALL_BYTES = 64 * 1024
 """Sending more than this takes long enough to let other threads run meanwhile."""
 
+NO_SIGPIPE: int = getattr(socket, "MSG_NOSIGNAL", 0)
+"""The flag for every send on a socket. Without it, a lost connection kills a program that has restored the default
+action of SIGPIPE."""
+
 _library: Any = None
 with suppress(ImportError, OSError, AttributeError):  # Python was built without `ctypes`, or linked statically
     import ctypes
 
     if sys.platform != "win32":
         _loaded = ctypes.PyDLL(None, use_errno=True)
-        # `recv` with no flags is `read`, and `send` is `write`, so these two functions serve both sockets and pipes.
-        for _function in _loaded.read, _loaded.write:
+        # `recv` with no flags is `read`, so that function serves both sockets and pipes.
+        for _function in _loaded.read, _loaded.write, _loaded.send:
             _function.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
             _function.restype = ctypes.c_ssize_t
+        _loaded.send.argtypes = *_loaded.write.argtypes, ctypes.c_int
         _library = _loaded
 
 _busy: set[object] = set()
@@ -59,7 +64,9 @@ def write(descriptor: int, data: bytes) -> int:
 
 def send(sock: socket.socket, data: bytes | memoryview) -> int:
     """Like `sock.send`, for a non-blocking socket."""
-    return write(sock.fileno(), bytes(data)) if _busy and len(data) <= SMALL_BYTES else sock.send(data)
+    if _busy and len(data) <= SMALL_BYTES:
+        return _checked(_library.send(sock.fileno(), bytes(data), len(data), NO_SIGPIPE))
+    return sock.send(data, NO_SIGPIPE)
 
 
 class Buffer:

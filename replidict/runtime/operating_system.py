@@ -382,6 +382,12 @@ def socket_error(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
+def block_sigpipe() -> None:
+    """Block SIGPIPE in the calling thread and those that it starts, for libraries that send without `NO_SIGPIPE`."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
+
+
 PIPE_READ_BYTES = 4096
 
 

@@ -28,6 +28,7 @@ from pathlib import Path
 
 from replidict.errors import StorageError
 from replidict.runtime.fork_hooks import closed_in_child
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 
@@ -125,7 +126,7 @@ class PathListener:
                 self._check()
             except FilesLostError as error:
                 if _is_same_user(sock):
-                    sock.send(str(error).encode(errors="replace"))
+                    sock.send(str(error).encode(errors="replace"), NO_SIGPIPE)
 
     def close(self) -> None:
         """Stop listening. Idempotent."""

@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import open_secret
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
@@ -72,7 +73,7 @@ def call(directory: Path) -> socket.socket:
     with closed_on_error(dial((socket.AF_INET, (HOST, port)), CONNECT_WITHIN)) as sock:
         sock.settimeout(PROVE_WITHIN)
         ours, theirs = _sides(key, nonce, receive_exactly(sock, SIZE))
-        sock.sendall(nonce + ours.proof)
+        sock.sendall(nonce + ours.proof, NO_SIGPIPE)
         if not hmac.compare_digest(receive_exactly(sock, SIZE), theirs.proof):
             raise ConnectionRefusedError(f"the process at port {port} does not have the key in {directory / NAME}")
         sock.setblocking(False)
@@ -118,7 +119,7 @@ class LoopbackEntrance:
         """Ask a new caller for its proof. Raises `OSError` if the connection has failed."""
         caller = _Caller(sock, clock() + PROVE_WITHIN)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.sendall(caller.nonce)
+        sock.sendall(caller.nonce, NO_SIGPIPE)
         self._callers[sock.fileno()] = caller
         self._poller.subscribe(sock.fileno(), self._read, POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR)
 
@@ -144,7 +145,7 @@ class LoopbackEntrance:
             sock.close()
             return
         with suppress(OSError):  # the connection's next owner notices that it has failed
-            sock.sendall(ours.proof)
+            sock.sendall(ours.proof, NO_SIGPIPE)
         self._admit(sock, None)
 
     def _take(self, fd: int) -> socket.socket:

@@ -27,6 +27,7 @@ from replidict.errors import StorageError
 from replidict.options import FRAME_MAX
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import DIRECTORY, system_timeout, user_id
 from replidict.runtime.poller import POLL_EVENT_TYPE, Poller
 from replidict.runtime.threads import clock
@@ -150,7 +151,7 @@ def ask(sock: socket.socket, body: bytes, seconds: float) -> bytes:
     """Send a frame, and wait for the answer. Returns the answer's body, or empty bytes if the other end closes the
     connection first. Raises `OSError` if the connection fails or the other end is silent for `seconds`."""
     sock.settimeout(system_timeout(seconds))
-    sock.sendall(frame(body))
+    sock.sendall(frame(body), NO_SIGPIPE)
     return receive(sock)
 
 

@@ -1,15 +1,19 @@
 """Non-blocking sockets and pipes are read and written without giving the GIL to a thread that computes."""
 
 import errno
+import signal
 import socket
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
+import replidict
 from replidict.runtime import nonblocking
 from replidict.runtime.gil import HAS_GIL
 from replidict.runtime.operating_system import pipe
+from replidict.transport import unix
 
 
 @pytest.fixture
@@ -54,6 +58,30 @@ def test_errors_are_those_of_the_socket(pair):
     with pytest.raises(OSError) as raised:
         nonblocking.send(one, b"late")
     assert raised.value.errno in (errno.EBADF, getattr(errno, "WSAENOTSOCK", None))
+
+
+@pytest.mark.skipif(not hasattr(socket, "MSG_NOSIGNAL"), reason="this system can't suppress SIGPIPE for a send")
+def test_a_lost_connection_causes_no_sigpipe(pair):
+    """That signal would kill a program that has restored its default action."""
+    one, other = pair
+    other.close()
+    signals = []
+    previous = signal.signal(signal.SIGPIPE, lambda number, _: signals.append(number))
+    try:
+        with pytest.raises(BrokenPipeError):
+            nonblocking.send(one, b"late")
+        with pytest.raises(BrokenPipeError):
+            unix.ask(one, b"late", 60)
+    finally:
+        signal.signal(signal.SIGPIPE, previous)
+    assert not signals
+
+
+def test_every_sendall_has_the_flag_against_sigpipe():
+    """Only the node process is exempt, because no program's code runs there."""
+    files = [each for each in Path(replidict.__file__).parent.rglob("*.py") if each.name != "node_process.py"]
+    lines = [line for each in files for line in each.read_text("utf-8").splitlines() if ".sendall(" in line]
+    assert lines and [line for line in lines if "NO_SIGPIPE" not in line] == []
 
 
 @pytest.mark.skipif(nonblocking._library is None or not HAS_GIL, reason="this Python releases the GIL, or has none")

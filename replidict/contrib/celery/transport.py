@@ -25,6 +25,7 @@ from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
 from replidict.contrib.opened import in_use
+from replidict.runtime.nonblocking import NO_SIGPIPE
 
 TURN = 0.005
 """For how many seconds messages are delivered before the event loop gets its turn again."""
@@ -100,7 +101,7 @@ class ReplidictTransport(virtual.Transport):
             self._woken.set()
             if (sockets := self._sockets) is not None:
                 with suppress(OSError):  # it is full, or has just been closed
-                    sockets[1].send(b"!")
+                    sockets[1].send(b"!", NO_SIGPIPE)
 
     def interrupt(self) -> None:
         """Make the consumer's loop take a turn, even if there is no message."""
@@ -164,7 +165,7 @@ class ReplidictTransport(virtual.Transport):
         self._sockets = sockets
         loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
         loop.on_tick.add(self._step)
-        sockets[1].send(b"!")
+        sockets[1].send(b"!", NO_SIGPIPE)
 
     @override
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:

@@ -18,6 +18,7 @@ from replidict.node.lifecycle import node_runner
 from replidict.node.lifecycle.node_runner import NodeRunner
 from replidict.node.relays.discover_source import Source
 from replidict.options import NO_NETWORK
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import clock
 from replidict.security import TLS, Security
 from replidict.storage.directory import Directory, InUseError, absolute
@@ -104,7 +105,7 @@ def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tupl
 def exchange(sock: socket.socket, message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Like `_ask`, on an open connection. Raises `OSError` if that fails."""
     sock.settimeout(GIVE_WAY_WITHIN)
-    sock.sendall(frame(msg.encode(message)))
+    sock.sendall(frame(msg.encode(message)), NO_SIGPIPE)
     if sys.platform == "win32" or loopback.IS_USED:  # the lock can't be sent, so the other process releases it
         return sock.recv(4096), []
     reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)

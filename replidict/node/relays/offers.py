@@ -14,6 +14,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC, Codec
 from replidict.fsm.values.custom_codec import LabelledCodec
 from replidict.messages import copy_messages as msg
 from replidict.node.relays.discover_source import Lookups, Source, call_source
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import OWN_THREADS, OwnThread
 from replidict.transport import unix
 from replidict.transport.framing import frame
@@ -52,11 +53,11 @@ class Offer:
             sock.setblocking(True)
             if self._stopped:
                 return False
-            sock.sendall(frame(msg.encode(self._offer)))
+            sock.sendall(frame(msg.encode(self._offer)), NO_SIGPIPE)
             while body := unix.receive(sock):
                 answer = self._answer(body)
                 try:
-                    sock.sendall(frame(answer))
+                    sock.sendall(frame(answer), NO_SIGPIPE)
                 except OSError:
                     return not self._stopped
         return False

@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import time
+from array import array
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -25,6 +26,7 @@ from replidict.node.relays.offers import discover_answers
 from replidict.node.serving.attached_processes import NodeProcessState
 from replidict.node.sharing.node_process import ANSWER_MARK, open_shared
 from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.threads import OWN_THREADS, CallInThread, clock
 from replidict.storage.directory import Directory
 from replidict.transport import loopback
@@ -103,8 +105,10 @@ class NodeStart:
             path = os.fsencode("\0".join(map(str, folders)))
             # These errors mean that the new process has died. `is_over` will report the reason.
             with suppress(BrokenPipeError, ConnectionResetError):
-                socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock.descriptors)
-                self._channel.ours.sendall(path + frame(msg.encode(settings)))
+                # Not `socket.send_fds`, which ignores its flags.
+                lock = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", directory.lock.descriptors)
+                self._channel.ours.sendmsg([len(path).to_bytes(4, "big")], [lock], NO_SIGPIPE)
+                self._channel.ours.sendall(path + frame(msg.encode(settings)), NO_SIGPIPE)
         except BaseException:
             self._channel.close()
             raise
@@ -149,7 +153,7 @@ class NodeStart:
             lookup = self._lookup
             self._lookup = None
             with suppress(OSError):  # raised if the process has exited, which `is_over` reports
-                self._channel.ours.sendall(frame(lookup.result()))
+                self._channel.ours.sendall(frame(lookup.result()), NO_SIGPIPE)
 
     def close(self) -> None:
         """Close the socket. The node process keeps running if it has opened the node."""

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from typing_extensions import override
 
 from replidict.runtime.fork_hooks import in_forked_child
+from replidict.runtime.operating_system import block_sigpipe
 from replidict.runtime.threads import OWN_THREADS, OwnThread
 
 Returned = TypeVar("Returned")
@@ -38,6 +39,7 @@ def driver_loop() -> asyncio.AbstractEventLoop:
     """Return the loop, which runs in a daemon thread for as long as the process does."""
     loop = asyncio.new_event_loop()
     loop.set_default_executor(_WithoutThreads())
+    loop.call_soon(block_sigpipe)
     OwnThread(loop.run_forever, f"{OWN_THREADS}fsspec").start()
     return loop
 
