@@ -10,6 +10,7 @@ import logging
 import sys
 import threading
 import time
+from dataclasses import dataclass
 from functools import partialmethod
 from queue import Empty, SimpleQueue
 from typing import Any, Literal, NamedTuple
@@ -172,39 +173,52 @@ INTERVAL = 60.0  # length of the period for which lines are counted, in seconds
 KEYS_MAX = 1024  # how many keys get their own counter; any further keys share one
 
 
+@dataclass
+class _Minute:
+    """Counts the lines about one key until a minute is over."""
+
+    until: float
+    module: str = __name__
+    lines: int = 0
+    left_out: int = 0
+
+
 class LogThrottle:
     """Limits how many lines are logged per minute for each key and level. A key is any string that names the subject of
-    the lines, such as a peer's address. Call `tick` regularly: it logs how many lines were left out."""
+    the lines, such as a peer's address. Each line gets the logger of the module that calls `log`.
+
+    Call `tick` regularly: it logs how many lines were left out.
+    """
 
     def __init__(self, me: str) -> None:
         self._me = me
-        # for each key and level: when its minute ends, how many lines were logged, and how many were left out
-        self._counts: dict[tuple[str, int], tuple[float, int, int]] = {}
+        self._counts: dict[tuple[str, int], _Minute] = {}  # by key and level
 
     def log(self, key: str, now: float, text: str, level: int = logging.WARNING, most: int = 1) -> None:
         """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
         if (key, level) not in self._counts and len(self._counts) >= KEYS_MAX:
             key = "other hosts"
         known = key, level
-        until, lines, left_out = self._counts.get(known, (now, 0, 0))
-        if now >= until:
+        minute = self._counts.get(known)
+        if minute is None or now >= minute.until:
             self._report(known)
-            until = now + INTERVAL
-            lines = 0
-            left_out = 0
-        if lines < most:
-            self._counts[known] = until, lines + 1, left_out
-            logger.log(level, "%s: %s", self._me, text)
+            minute = self._counts[known] = _Minute(now + INTERVAL)
+        minute.module = sys._getframe(1).f_globals["__name__"]
+        if minute.lines < most:
+            minute.lines += 1
+            Logger(minute.module).log(level, "%s: %s", self._me, text)
         else:
-            self._counts[known] = until, lines, left_out + 1
+            minute.left_out += 1
 
     def tick(self, now: float) -> None:
         """Log how many lines were left out, for each key whose minute is over."""
-        for known, (until, _, _) in list(self._counts.items()):
-            if now >= until:
+        for known, minute in list(self._counts.items()):
+            if now >= minute.until:
                 self._report(known)
 
     def _report(self, known: tuple[str, int]) -> None:
-        _, _, left_out = self._counts.pop(known, (0.0, 0, 0))
-        if left_out:
-            logger.log(known[1], "%s: %d more like that about %s within a minute", self._me, left_out, known[0])
+        key, level = known
+        minute = self._counts.pop(known, None)
+        if minute is not None and minute.left_out:
+            text = "%s: %d more like that about %s within a minute"
+            Logger(minute.module).log(level, text, self._me, minute.left_out, key)
