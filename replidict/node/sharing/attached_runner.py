@@ -159,10 +159,15 @@ class AttachedRunner(RemoteRunner):
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
         has_asked_to_leave = False
+        first_start: NodeStart | None = None
         while True:
             give_up_if_cancelled()
             refusal: ValueError | ReplidictError | None = None
+            first_start = first_start or self._starting
+            is_starting = first_start is not None and first_start is self._starting
             sock = self._find(PAUSE)
+            if is_starting:  # the timeout begins when the node process that this program has started is up
+                deadline = clock() + max(self._timeout, GRACE)
             if sock is not None:
                 with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
                     body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
@@ -179,7 +184,7 @@ class AttachedRunner(RemoteRunner):
                         self._unused = None
                 sock.close()
             if self._starting is None and clock() >= deadline:
-                raise refusal or self._attach_timeout()
+                raise refusal or (self.copy.copy_timeout(self._timeout) if first_start else self._attach_timeout())
             if sock is not None:
                 time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
 

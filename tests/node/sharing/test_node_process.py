@@ -311,7 +311,7 @@ def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
     with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
         assert d.status().address == addresses[0]
         wait_until(lambda: f"no connection to {addresses[1]}" in caplog.text, "it is logged here")
-    assert {record.name for record in caplog.records} >= {"replidict.runtime.logging_thread"}
+    assert {record.name for record in caplog.records} >= {"replidict.transport.dialing"}
 
 
 def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
@@ -400,6 +400,13 @@ Store.commit = commit
         wait_until(lambda: bool(stopped), "on_stop is called")
         with opened(tmp_path / "d") as again:
             assert again["a"] == 1
+
+
+def test_a_program_waits_for_the_node_process_that_it_has_started(tmp_path, monkeypatch):
+    """No interpreter starts within this timeout."""
+    monkeypatch.setattr("replidict.node.sharing.attached_runner.GRACE", 60)
+    with opened(tmp_path / "d", timeout=0.001) as d:
+        assert d.set("a", 1, timeout=60) == 1
 
 
 def test_a_node_process_that_fails_at_once(tmp_path, begin_with):
