@@ -83,9 +83,9 @@ _INTACT = "It is intact. `replidict restore` founds a new cluster from it."
 def inspect_node(location: str, entries: int, as_json: bool) -> None:
     """Check a stopped node, a backup or an archive.
 
-    DATA is only read, never changed. Exits with status 5 if the data is damaged or in use, and with 8 if the
-    node was removed, was refused as a copy of another, or its cluster was recovered without it. For an archive,
-    status 0 means that every file of its latest part is intact, and that it can be restored.
+    DATA is only read, never changed. Exits with status 5 if the data is damaged, in use or from a newer release,
+    and with 8 if the node was removed, was refused as a copy of another, or its cluster was recovered without it. For
+    an archive, status 0 means that every file of its latest part is intact, and that it can be restored.
     """
     data = expand_home(location)
     if is_url(location) or (not node_files_in(data) and data.is_dir() and any(listing(Folder(data).names()))):

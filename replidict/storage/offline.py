@@ -172,7 +172,8 @@ def check_is_node(path: Path) -> None:
 def inspect(path: Path, last: int = 0) -> Inspected:
     """Read the disk of a stopped node. `last` is the number of entries to return from the end of the log.
 
-    The caller must hold the directory's lock. Raises `StorageError` if nothing can be read, or a check can't be made.
+    The caller must hold the directory's lock. Raises `StorageError` if nothing can be read, a newer release wrote
+    the file, or a check can't be made.
     """
     check_is_node(path)
     file = path / FILE_NAME
@@ -190,10 +191,10 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         written = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
         mark = _readable_mark(path)
         with reading_database(file, has_lock=True) as db:
-            metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
-            if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
-                number = schema.FIRST
+            if number > schema.LATEST:
+                check_format(number, file)
+            metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             first, last_index, last_term, committed, entries = _log(db, number, metadata["log_start"], last)
             committed = max(committed, metadata["applied"].index)
             settled, between = _configurations(db, metadata["members"], committed)

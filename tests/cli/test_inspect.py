@@ -192,6 +192,7 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
         raised = image(killed, killed.parent / "raised")
     done = inspect(raised)
     assert done.exit_code == 5 and "a newer release of replidict wrote it" in done.output
+    assert "damaged" not in done.output.lower()
     with pytest.raises(StorageError, match="a newer release"):
         Rig(raised, founders=FOUNDERS)
 
