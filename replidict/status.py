@@ -159,7 +159,7 @@ class Status:
 
     read_only: str | None = None
     """None normally. If the node's files were deleted, renamed or replaced while it ran, this text says so. The node
-    then refuses all writes and has left its cluster, but plain reads and `backup` still work."""
+    has then left its cluster. Writes and watches raise an error, but plain reads and `backup` still work."""
 
     stuck_on: Literal["disk", "code", "process"] | None = None
     """None normally. If the node has made no progress for five seconds, or for four election timeouts if that is

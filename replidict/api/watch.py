@@ -159,7 +159,10 @@ class Reader(Generic[Given]):
             raise ClosedError(f"this {self.kind} is closed: to continue, open another one with after={self.position}")
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
-        return self._take()
+        given = self._take()
+        if given is None and self._copy.read_only is not None:  # no further change will arrive
+            raise_copy(self._copy.read_only)
+        return given
 
     def _take(self) -> Given | None:
         raise NotImplementedError

@@ -516,13 +516,14 @@ class DictCopy(ABC):
         return called
 
     def become_read_only(self, why: str) -> None:
-        """Fail all writes, linearizable reads and leases from now on, because the node's files were lost. Plain reads
-        continue."""
+        """Fail all writes, linearizable reads, leases and watches from now on, because the node's files were lost.
+        Plain reads continue."""
         error = StorageError(why)
         self.read_only = error
         self.proposals.stop(error)
         self.reads.become_read_only(error)
         self.leases.stop(why)
+        self.history.waiters.wake_all()
         self.fall_back()
 
     def withhold_copy(self) -> None:

@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from starlette.testclient import TestClient
@@ -138,6 +139,21 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
         assert d["precious"] == 1
         d.backup(tmp_path / "backup")
     assert restored(tmp_path / "backup", path) == {"precious": 1}
+
+
+@pytest.mark.parametrize("kind", ["own", "attached"])
+def test_those_who_wait_for_changes_are_told_the_cause(tmp_path, kind, caplog):
+    """First they get the changes that came before."""
+    with alone(tmp_path / "d", kind) as d, d.watch("k") as watch, d.on_change(repr), ThreadPoolExecutor() as pool:
+        waiting = pool.submit(d.stream("s/").follow().next, 60)
+        d["k"] = 1
+        (tmp_path / "d" / "replidict.db").unlink()
+        with pytest.raises(StorageError, match=CAUSE):
+            waiting.result(30)
+        assert watch.next(0) is not None
+        with pytest.raises(StorageError, match=CAUSE):
+            watch.next(60)
+        wait_until(lambda: "on_change() has stopped listening" in caplog.text, "the listener says so")
 
 
 def test_an_attached_process_is_told_the_cause(tmp_path):
