@@ -14,7 +14,7 @@ from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
 from replidict.runtime.paths import expand_home
-from replidict.storage.damage import DISK_ADVICE, is_unreadable
+from replidict.storage.damage import file_advice, is_unreadable
 
 logger = Logger(__name__)
 
@@ -88,7 +88,7 @@ def read_small_file(path: Path) -> bytes:
         return b""
     except OSError as error:
         if not is_unreadable(error):
-            raise StorageError(f"{path}: can't be read: {error}. {DISK_ADVICE}") from error
+            raise StorageError(f"{path}: can't be read: {error}. {file_advice()}") from error
         logger.warning("%s can't be read, and counts as damaged: %s. Check the disk", path, error)
         return b""
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from replidict.errors import ReplidictError
 from replidict.storage.atomic_files import new_file
+from replidict.storage.damage import descriptors_advice
 from replidict.storage.snapshot import Snapshot
 
 
@@ -49,4 +50,4 @@ def make_backup(path: str | os.PathLike[str], write: Callable[[Path, Path], Snap
 
 def not_made(target: Path, error: BaseException | str) -> ReplidictError:
     """Return the error for a backup that could not be made."""
-    return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
+    return ReplidictError(f"{target}: no backup was made: {error}. {descriptors_advice() or 'The node keeps running'}")

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import errno
+import os
 import shlex
 import sqlite3
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
 
 from replidict.errors import DamagedStorageError
 
-DISK_ADVICE = (
+_DISK_ADVICE = (
     "Make sure the disk has space and is healthy, and that this user may write to every file in the directory, then "
     "open it again: what was acknowledged is there."
 )
@@ -25,6 +27,8 @@ FULL_ADVICE = (
 
 MEMORY_ADVICE = "Give the process more memory, then open it again: what was acknowledged is there."
 """What to do when a process is out of memory."""
+
+_DESCRIPTORS_NEEDED = 16
 
 FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
 """The exceptions that reading or writing a file may raise. sqlite3 raises `ValueError` if it can't decode damaged
@@ -67,6 +71,24 @@ def damage_advice(directory: Path) -> str:
         "cluster and let it join again with a new directory. Never give a member an older file back: it would forget "
         "votes and entries that others count on."
     )
+
+
+def file_advice() -> str:
+    """Return what to do now that an intact file could not be used."""
+    return descriptors_advice() or _DISK_ADVICE
+
+
+def descriptors_advice() -> str:
+    """Return advice if this process is short of file descriptors, or else an empty string. SQLite doesn't say why it
+    can't open a file, so this tries to open as many as a node needs."""
+    with ExitStack() as opened:
+        try:
+            for _ in range(_DESCRIPTORS_NEEDED):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                return "This process has run out of file descriptors: close files, or raise its limit (`ulimit -n`)."
+    return ""
 
 
 def sqlite_code(error: sqlite3.Error) -> int:

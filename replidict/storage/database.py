@@ -23,7 +23,7 @@ from replidict.errors import StorageError
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
-from replidict.storage.damage import DISK_ADVICE, FAILURES, FULL_ADVICE, damaged, is_damage, is_unreadable, sqlite_code
+from replidict.storage.damage import FAILURES, FULL_ADVICE, damaged, file_advice, is_damage, is_unreadable, sqlite_code
 from replidict.storage.write_ahead_log import (
     WriteAheadLog,
     check_wal,
@@ -68,7 +68,7 @@ class NodeConnection(sqlite3.Connection):
                     wal.release()
                 except OSError as error:
                     wal.must_stay = True
-                    logger.warning("%s: could not write its mark: %s. %s", self.file, error, DISK_ADVICE)
+                    logger.warning("%s: could not write its mark: %s. %s", self.file, error, file_advice())
                 if wal.must_stay:
                     with suppress(sqlite3.Error):  # the failure that keeps the log has been reported
                         afterwards.enter_context(_keeping_wal(self.file))
@@ -285,4 +285,4 @@ def _advice(directory: Path) -> str:
         free, _ = disk_space.reserve_of(directory)
         if free == 0:
             return FULL_ADVICE
-    return DISK_ADVICE
+    return file_advice()

@@ -29,7 +29,7 @@ from replidict.runtime.paths import expand_home
 from replidict.security import named_among
 from replidict.storage import high_water_mark, schema
 from replidict.storage.atomic_files import new_database, read_small_file, remove, sync_name, write_atomically
-from replidict.storage.damage import damage_advice
+from replidict.storage.damage import damage_advice, file_advice
 from replidict.storage.directory_lock import DirectoryLock, in_use
 from replidict.storage.lost_files import refuse_if_lost
 from replidict.storage.write_ahead_log import reading_database
@@ -197,7 +197,7 @@ class Directory:
             sync(self.path)
             return True
         except (OSError, sqlite3.Error) as error:
-            raise StorageError(f"{file}: could not be created: {error}") from error
+            raise StorageError(f"{file}: could not be created: {error}. {file_advice()}") from error
         finally:
             remove(born)
 

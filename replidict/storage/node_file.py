@@ -20,11 +20,11 @@ from replidict.errors import StorageError
 from replidict.runtime.operating_system import path_in_url, sqlite_uri
 from replidict.storage import atomic_files, schema
 from replidict.storage.damage import (
-    DISK_ADVICE,
     FAILURES,
     MEMORY_ADVICE,
     damaged,
     describe_error,
+    file_advice,
     is_damage,
     is_unreadable,
 )
@@ -286,7 +286,7 @@ class NodeFile:
         means_damage = is_unreadable if verb == "read" else is_damage
         if isinstance(error, FAILURES) and means_damage(error):
             return self.broken(f"could not {verb}: {error}")
-        advice = MEMORY_ADVICE if isinstance(error, MemoryError) else DISK_ADVICE
+        advice = MEMORY_ADVICE if isinstance(error, MemoryError) else file_advice()
         return StorageError(
             f"{self.name}: could not {verb}: {describe_error(error)}. This node has stopped and acknowledges "
             f"nothing more. {advice}"

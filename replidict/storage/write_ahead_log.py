@@ -56,7 +56,7 @@ from io import FileIO
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from replidict.errors import StorageError
+from replidict.errors import InUseError, StorageError
 from replidict.runtime.fork_hooks import in_forked_child, open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
@@ -276,6 +276,9 @@ def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int
 
 _BLOCK = 4096  # how much of a file is given up after a read error
 
+READERS_WITHIN = 10.0
+"""How long opening a node waits for the readers of this process, in seconds."""
+
 _index_locks: dict[str, threading.RLock] = {}
 in_forked_child(_index_locks.clear)
 
@@ -287,6 +290,18 @@ def index_lock(file: Path) -> threading.RLock:
     is removed afterwards, so no other connection may get it.
     """
     return _index_locks.setdefault(os.path.realpath(file), threading.RLock())
+
+
+def await_readers(file: Path) -> None:
+    """Wait until no thread of this process reads the file as that of a killed node, or raise `InUseError`. Once the
+    caller has locked the directory, no such reader can begin."""
+    lock = index_lock(file)
+    if not lock.acquire(timeout=READERS_WITHIN):
+        raise InUseError(
+            f"{file.parent}: another thread of this process has been reading this directory for {READERS_WITHIN:g} s, "
+            "for instance to restore from it. Open the dict when that thread has finished"
+        )
+    lock.release()
 
 
 @contextmanager

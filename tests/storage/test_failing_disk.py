@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from functools import partial
 from io import FileIO
+from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -34,7 +35,7 @@ from replidict.storage.directory import FILE_NAME, identity_of, level_of
 from replidict.storage.directory_lock import is_locked
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.write_ahead_log import WriteAheadLog, check_wal
-from tests.support.clusters import wait_until
+from tests.support.clusters import no_descriptor_left, wait_until
 from tests.support.internals import copy_of, runner_of
 from tests.support.platforms import needs_linux
 from tests.support.processes import own_addresses
@@ -591,6 +592,37 @@ def test_a_reader_does_not_take_a_lack_of_file_descriptors_for_damage(stopped, m
     with pytest.raises(StorageError, match="Too many open files") as failure:
         read(stopped)
     check_blames_no_disk(failure.value)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a limit for file descriptors")
+@pytest.mark.parametrize("is_new", [True, False])
+def test_opening_with_any_number_of_file_descriptors_succeeds_or_says_what_is_lacking(tmp_path, is_new):
+    for left in count():
+        path = tmp_path / (str(left) if is_new else "old")
+        if not is_new:
+            ReplicatedDict(path).close()
+        try:
+            with no_descriptor_left(but=left):
+                ReplicatedDict(path).close()
+        except (StorageError, OSError) as error:
+            message = str(error).replace(str(tmp_path), "")
+        else:
+            break
+        assert "Too many open files" in message or "out of file descriptors" in message
+        assert "disk" not in message
+    assert left > 3
+
+
+def test_opening_does_not_wait_for_ever_for_a_reader_in_this_process(tmp_path, monkeypatch):
+    monkeypatch.setattr(write_ahead_log, "READERS_WITHIN", 0.01)
+    with ReplicatedDict(tmp_path / "d") as d:
+        d["a"] = 1
+        killed = image(tmp_path / "d", tmp_path / "killed")
+    with ThreadPoolExecutor() as pool, write_ahead_log.reading_database(killed / FILE_NAME):
+        error = pool.submit(ReplicatedDict, killed).exception(30)
+    assert "another thread of this process has been reading" in str(error)
+    with ReplicatedDict(killed) as d:
+        assert d["a"] == 1
 
 
 def test_only_an_error_of_reading_is_a_finding(stopped, monkeypatch):

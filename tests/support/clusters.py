@@ -178,20 +178,22 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0)
 
 
 @contextmanager
-def no_descriptor_left() -> Iterator[None]:
-    """Use up the file descriptors of this process, so that it can open nothing during the `with` block."""
+def no_descriptor_left(but: int = 0) -> Iterator[None]:
+    """Use up the file descriptors of this process, so that it can open only `but` files during the `with` block."""
     import resource  # not available on Windows
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(map(int, os.listdir("/dev/fd")))
     taken = []
-    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1 + but, hard))
     try:
         while True:
             try:
                 taken.append(os.dup(0))
             except OSError:
                 break
+        for _ in range(but):
+            os.close(taken.pop())
         yield
     finally:
         for descriptor in taken:

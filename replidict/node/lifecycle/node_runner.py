@@ -80,7 +80,7 @@ from replidict.storage.high_water_mark import read_mark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import old_clusters
 from replidict.storage.store import Store
-from replidict.storage.write_ahead_log import wal_of
+from replidict.storage.write_ahead_log import await_readers, wal_of
 from replidict.transport.admission import Clients
 from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.process_connections import ProcessConnection
@@ -164,6 +164,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
+            await_readers(directory.file)
             source = _source_of_addresses(settings, source)
             load = partial(self._load_node, settings, security, join, codec, shared)
             repairer = Repairer(directory, settings, security, repair_source or source)

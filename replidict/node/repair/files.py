@@ -20,7 +20,7 @@ from replidict.runtime.paths import FILE_NAME
 from replidict.storage import high_water_mark, last_run
 from replidict.storage.archive.node_files import HISTORY, SNAPSHOTS
 from replidict.storage.atomic_files import read_small_file, write_atomically
-from replidict.storage.damage import DISK_ADVICE
+from replidict.storage.damage import file_advice
 from replidict.storage.database import UNSYNCED
 from replidict.storage.directory import MEMBER as MEMBER
 
@@ -119,4 +119,4 @@ def set_aside(path: Path, folder: Path) -> None:
         path.unlink(missing_ok=True)  # renaming a file to another link of itself does nothing
         sync(path.parent)
     except OSError as error:
-        raise StorageError(f"{path}: could not be moved to {folder}: {error}. {DISK_ADVICE}") from error
+        raise StorageError(f"{path}: could not be moved to {folder}: {error}. {file_advice()}") from error
