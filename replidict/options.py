@@ -98,8 +98,9 @@ class Options:
             sixteenth of that memory.
         switch_interval: How long a node waits for the GIL in a busy program, in seconds. If other threads are computing
             while writes or linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and
-            restores it within a second after the last such call. An interval that the program has set itself is never
-            changed. None turns this off. The minimum is a microsecond.
+            restores it within a second after the last such call. If a busy event loop starves the node, it sets 0.05 ms
+            for 30 seconds, even without calls. An interval that the program has set itself is never changed. None
+            turns all this off. The minimum is a microsecond.
         replace_after: How long a voter may be silent, behind or unstable before the leader gives its vote to a standby,
             in seconds. Also how long a standby must be healthy before it gets a vote for its `zone` or
             `leader_priority`. It applies only to clusters that use `discover`.

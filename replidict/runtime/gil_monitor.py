@@ -11,8 +11,11 @@ Rules:
    until `LINGER` seconds after the last one.
 4. The interval belongs to the whole process, so it is lowered only from Python's default. A value that the program has
    set is left alone, even if the program sets it while the interval is lowered.
-5. If nodes ask for different values, the shortest applies. It is restored when the last node that asked for it lets
-   go, and in a forked child.
+5. If nodes ask for different values, the shortest applies. A forked child gets the default back.
+6. An event loop that is never idle *starves* other threads. It releases the GIL between its steps, which wakes a
+   waiting thread, but takes it back before that thread runs. The thread then starts a new switch interval, so it never
+   asks for a switch. Only an interval that is shorter than a step helps. It applies with or without calls, since
+   heartbeats and leases starve, too. Such futile wakeups can be counted only on Linux.
 
 Code that saves the interval and sets it again later may have saved the lowered value, which then counts as the
 program's own. Nothing changes under gevent, or on a free-threaded build. The default of 1 ms is a compromise: 0.2 ms
@@ -24,14 +27,17 @@ from __future__ import annotations
 import _thread
 import sys
 from collections import deque
-from math import inf
+from collections.abc import Callable
+from math import inf, isclose
 from threading import Lock
 from time import process_time, sleep, thread_time
 from types import BuiltinFunctionType
 
+from replidict.options import SHORTEST_SWITCH_INTERVAL
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil import HAS_GIL
+from replidict.runtime.operating_system import count_wakeups
 from replidict.runtime.threads import clock
 
 SAMPLE_EVERY = 0.1
@@ -54,6 +60,19 @@ BUSY_SHARE = 0.6
 
 LINGER = 0.5
 """How long the switch interval stays lowered after the last call, in seconds."""
+
+FUTILE_WAKEUPS = 20
+"""A thread starves if it is woken this often in vain during one wait for the GIL (rule 6)..."""
+
+STARVED_WAIT = 0.01
+"""... and that wait takes at least this many seconds."""
+
+STARVED_INTERVAL = 0.00005
+"""The switch interval while threads would starve, in seconds."""
+
+STARVED_LINGER = 30.0
+"""How long that interval applies, in seconds. Only restoring it shows whether it is still needed, and that delays calls
+for a few tenths of a second."""
 
 
 class GilMonitor:
@@ -82,25 +101,32 @@ class GilMonitor:
         if self.is_busy and self._lowered is not None:
             self.restore_at = now + LINGER
             self.due = min(self.due, self.restore_at)
-            _lower_interval(self, self._lowered)
+            self._ask_for_interval()
 
     def tick(self, now: float) -> None:
         """Take a sample and restore the switch interval, if either is due."""
         if now >= self.restore_at:
-            self._restore()
+            self.restore_at = inf
+            self._ask_for_interval()
         if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
+            self._ask_for_interval()  # registers this node, and ends `STARVED_LINGER`
             self._sample(now)
         self.due = min(self.restore_at, self._sampled_at + SAMPLE_EVERY if self._enabled else inf)
 
     def close(self) -> None:
         """Undo what this monitor has changed in the process. Idempotent."""
         nonblocking.keep_gil(self, False)
-        self._restore()
+        self.restore_at = inf
+        if self in _wanted:
+            with _lock:
+                del _wanted[self]
+                _adjust_interval()
 
-    def _restore(self) -> None:
-        if self.restore_at != inf:
-            self.restore_at = inf
-            _release_interval(self)
+    def _ask_for_interval(self) -> None:
+        if self._lowered is not None:
+            with _lock:
+                _wanted[self] = DEFAULT_INTERVAL if self.restore_at == inf else self._lowered
+                _adjust_interval()
 
     def _sample(self, now: float) -> None:
         others = _time_of_other_threads()
@@ -140,33 +166,55 @@ def _time_of_other_threads() -> float:
 
 # -- the switch interval -----------------------------------------------------------------------------------------------
 #
-# Only the threads of nodes call these functions, so no signal handler can need the lock.
+# Only the threads of this package take the lock, so no signal handler can need it.
 
 DEFAULT_INTERVAL = 0.005
 """Python's default switch interval, in seconds."""
 
 _lock = Lock()
-_holders: set[object] = set()
+_wanted: dict[GilMonitor, float] = {}
+"""The interval that each running node wants now. Nodes with `switch_interval=None` are left out."""
+_starved_until = -inf
 _lowered: float | None = None
 """The lowered interval as it was read back, which may differ from what was set. None while it is not lowered."""
 
 
-def _lower_interval(holder: object, seconds: float) -> None:
-    """Lower the interval to `seconds` until `holder` calls `_release_interval`."""
-    global _lowered
-    with _lock:
-        _holders.add(holder)
-        if seconds < sys.getswitchinterval() and _unlowered_interval() == DEFAULT_INTERVAL:
-            sys.setswitchinterval(seconds)
-            _lowered = sys.getswitchinterval()
+def starvation_check(seconds: float) -> Callable[[], None]:
+    """Return a function to call after sleeping for `seconds`. It lowers the interval if the thread starved (rule 6).
+
+    A node's own thread would notice that too late, because it needs the GIL many times in each step.
+    """
+    wakes_at = clock() + seconds
+    wakeups_before = count_wakeups()
+    interval_before = sys.getswitchinterval()
+
+    def check() -> None:
+        global _starved_until
+        wait = clock() - wakes_at
+        interval = max(min(interval_before, sys.getswitchinterval()), SHORTEST_SWITCH_INTERVAL)
+        timeouts = wait / interval  # a waiting thread also wakes up after each interval
+        futile_wakeups = count_wakeups() - wakeups_before - timeouts
+        if wait >= STARVED_WAIT and futile_wakeups >= FUTILE_WAKEUPS:
+            with _lock:
+                _starved_until = clock() + STARVED_LINGER
+                _adjust_interval()
+
+    return check
 
 
-def _release_interval(holder: object) -> None:
-    """Restore the interval, unless another holder still needs it."""
-    with _lock:
-        _holders.discard(holder)
-        if not _holders:
-            _reset_interval()
+def _adjust_interval() -> None:
+    """Set the shortest interval that is wanted, unless the program has set its own. The caller holds the lock."""
+    global _lowered, _starved_until
+    if not _wanted:
+        _starved_until = -inf
+    longest = STARVED_INTERVAL if clock() < _starved_until else DEFAULT_INTERVAL
+    seconds = min([longest, *_wanted.values()])
+    is_in_force = isclose(seconds, sys.getswitchinterval(), abs_tol=SHORTEST_SWITCH_INTERVAL)  # Python rounds it
+    if not is_in_force and _unlowered_interval() == DEFAULT_INTERVAL:
+        sys.setswitchinterval(seconds)
+        _lowered = sys.getswitchinterval()
+    if seconds == DEFAULT_INTERVAL:
+        _lowered = None
 
 
 def _unlowered_interval() -> float:
@@ -175,18 +223,11 @@ def _unlowered_interval() -> float:
     return DEFAULT_INTERVAL if current == _lowered else current
 
 
-def _reset_interval() -> None:
-    global _lowered
-    if sys.getswitchinterval() == _lowered:
-        sys.setswitchinterval(DEFAULT_INTERVAL)
-    _lowered = None
-
-
 def _after_fork() -> None:
     global _lock
     _lock = Lock()
-    _holders.clear()
-    _reset_interval()
+    _wanted.clear()
+    _adjust_interval()
 
 
 in_forked_child(_after_fork)

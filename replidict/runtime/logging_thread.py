@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 from replidict.errors import counted
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
+from replidict.runtime.gil_monitor import starvation_check
 from replidict.runtime.pauses import SLEEP, awake, sleeping, stop_observing
 from replidict.runtime.threads import OWN_THREADS, Latch, await_exit, own_thread_name
 
@@ -130,16 +131,17 @@ class LogWriter:
             self._over.set()
 
     def _next_line(self) -> _Line | None:
-        """Wait for the next line. The oldest of these threads looks out for pauses meanwhile."""
+        """Wait for the next line. The oldest of these threads looks out for pauses and starvation meanwhile."""
         while True:
             is_observer = _writers[:1] == [self]
             if is_observer:
                 sleeping()
+            check_starvation = starvation_check(SLEEP)
             try:
                 if (line := self.lines.get(timeout=SLEEP if is_observer else None)) != "look again":
                     return line
             except Empty:
-                continue
+                check_starvation()
             finally:
                 awake()
 

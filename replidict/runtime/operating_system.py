@@ -143,6 +143,13 @@ if sys.platform == "win32":
     acquire = _acquire
 
 
+def count_wakeups() -> int:
+    """Return how often the calling thread has slept and been woken. Only Linux tells, so it is 0 elsewhere."""
+    if sys.platform == "linux":
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+    return 0
+
+
 def signal_self(number: int) -> None:
     """Have this process handle a signal, as if another one had sent it."""
     if sys.platform == "win32":

@@ -1,10 +1,13 @@
-"""The switch interval is lowered only in a busy program, only while calls are under way, and only from its default."""
+"""The switch interval is lowered only for calls in a busy program or for a starving node, and only from its default."""
 
+import asyncio
+import ctypes
 import os
 import queue
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -13,10 +16,11 @@ import pytest
 from replidict import Options, ReplicatedDict
 from replidict.runtime import gil_monitor
 from replidict.runtime.gil import HAS_GIL
-from replidict.runtime.gil_monitor import DEFAULT_INTERVAL
+from replidict.runtime.gil_monitor import DEFAULT_INTERVAL, STARVED_INTERVAL
 from replidict.testing import Cluster
 from tests.support.clusters import wait_until
 from tests.support.internals import copy_of
+from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.skipif(not HAS_GIL, reason="without a GIL, no thread waits for it")
 
@@ -160,6 +164,72 @@ def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
             lower(d)
         assert is_lowered()
     assert sys.getswitchinterval() == DEFAULT_INTERVAL
+
+
+def is_starving():
+    return sys.getswitchinterval() == pytest.approx(STARVED_INTERVAL, abs=1e-6)
+
+
+@needs_linux("a count of a thread's wakeups")
+def test_an_event_loop_that_is_never_idle_lowers_it_without_calls(tmp_path):
+    """The node needs the GIL for its heartbeats, too. Closing the dict restores the interval."""
+    cores = sorted(os.sched_getaffinity(0))
+    if len(cores) < 2:
+        pytest.skip("on one core, a woken thread displaces the loop")
+
+    async def compute_in_steps():
+        deadline = time.monotonic() + 60
+        while not is_starving() and time.monotonic() < deadline:
+            sum(range(2000))
+            await asyncio.sleep(0)
+
+    try:
+        os.sched_setaffinity(0, cores[:1])  # the dict's threads inherit this
+        with ReplicatedDict(tmp_path):
+            os.sched_setaffinity(0, cores[1:])
+            asyncio.run(compute_in_steps())
+            assert is_starving()
+    finally:
+        os.sched_setaffinity(0, cores)
+    assert sys.getswitchinterval() == DEFAULT_INTERVAL
+
+
+def starve(monkeypatch):
+    """Report a long wait for the GIL with many futile wakeups."""
+    me = threading.get_ident()
+    check = gil_monitor.starvation_check(-0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(gil_monitor, "count_wakeups", lambda: 10**12 * (threading.get_ident() == me))
+        check()
+
+
+def test_the_interval_for_starvation_ends_although_calls_go_on(d, for_ever, monkeypatch, changes):
+    """The longer interval for calls applies again."""
+    monkeypatch.setattr(gil_monitor, "STARVED_LINGER", 0.5)
+    with computing():
+        lower(d)
+        starve(monkeypatch)
+        write_until(d, is_lowered, "the interval for calls applies again")
+    assert changes == [0.001, STARVED_INTERVAL, 0.001]
+
+
+@pytest.mark.parametrize(("own", "option"), [(0.004, 0.001), (DEFAULT_INTERVAL, None)])
+def test_starvation_leaves_it_alone(tmp_path, monkeypatch, changes, own, option):
+    """The program has set its own interval, or the option is off."""
+    sys.setswitchinterval(own)
+    with ReplicatedDict(tmp_path, options=Options(switch_interval=option)) as d:
+        d["k"] = 1
+        starve(monkeypatch)
+    assert changes == [own]
+
+
+@needs_linux("a count of a thread's wakeups")
+def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
+    """A thread that waits for it wakes up often, but only because its switch interval has passed."""
+    d["k"] = 1
+    ctypes.PyDLL(None).usleep(400_000)
+    d["k"] = 2
+    assert STARVED_INTERVAL not in changes
 
 
 def test_an_interval_that_python_would_round_to_0_is_refused():
