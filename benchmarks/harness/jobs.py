@@ -376,6 +376,19 @@ class Jobs:
         for each in self._computing:
             each.start()
 
+    def run_event_loop(self, *, step: float) -> None:
+        """Run an event loop that is never idle until `calm` is called. Each step computes for `step` seconds."""
+
+        async def busy() -> None:
+            while not self._stop.is_set():
+                end = perf_counter() + step
+                while perf_counter() < end:
+                    pass
+                await asyncio.sleep(0)
+
+        self._computing = [threading.Thread(target=asyncio.run, args=(busy(),), daemon=True)]
+        self._computing[0].start()
+
     def calm(self) -> None:
         self._stop.set()
         for each in self._computing:

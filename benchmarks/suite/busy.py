@@ -29,6 +29,9 @@ SERVER_TIME = 0.0001
 """How long the echo server takes to answer, in seconds. If it answered at once on the client's own core, the client
 would often not block at all."""
 
+LOOP_STEP = 0.0002
+"""How long each step of the event loop computes, in seconds."""
+
 DURATIONS = {(1, 5): 8.0, (1, None): 0.6, (4, 5): 8.0, (4, None): 1.5}
 """How long each kind of call is timed, in seconds, by computing threads and calls per second. The times scatter, so
 every case has about 40 samples or more."""
@@ -90,6 +93,21 @@ def own_calls(settings: Settings, port: int, share: bool) -> Measured:
                     yield Row("replidict, share=True" if share else "replidict", case, figures)
 
 
+def beside_event_loop(settings: Settings, share: bool) -> Measured:
+    """Calls beside an event loop that is never idle. They begin with the loop, so the longest one shows how soon the
+    node notices that it starves."""
+    with settings.cluster(share=share, pinned=True) as cluster:
+        client = cluster.at("leader")
+        pace = {"per_second": None, "seconds": settings.pick(3.0, 0.2)}
+        client.call("run_event_loop", step=LOOP_STEP)
+        try:
+            write, read = (client.call("paced", kind=kind, **pace) for kind in ("write", "read"))
+        finally:
+            client.call("calm")
+    figures = {"write ms": write["p50 ms"], "longest write ms": write["max ms"], "read ms": read["p50 ms"]}
+    yield Row("replidict, share=True" if share else "replidict", {"event loop's step ms": LOOP_STEP * 1000}, figures)
+
+
 def cost(settings: Settings) -> Measured:
     """How much of their throughput the computing threads lose to 100 writes a second, in alternating turns."""
     with settings.cluster(pinned=True) as cluster:
@@ -131,6 +149,8 @@ def measure(settings: Settings) -> Measured:
     with echo_server() as port:
         for share in settings.pick((False, True), (False,)):
             yield from own_calls(settings, port, share)
+    for share in settings.pick((False, True), (False,)):
+        yield from beside_event_loop(settings, share)
     yield from cost(settings)
     yield from other_members(settings)
 
