@@ -118,16 +118,18 @@ def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -
     if access.may_read(under := q.unpack_text(query.prefix or b"")):
         return answer_to(copy, query)
     prefixes = access.visible(under)
+    if len(prefixes) == 1:
+        return answer_to(copy, replace(query, prefix=q.pack_text(prefixes[0])))
     machine = copy.machine
     for _ in range(TRIES):
-        revision = machine.settled
+        if (view := machine.frozen_view(hide=False, if_small=True)) is None:
+            continue
         answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
-        if len(prefixes) == 1:
-            return answers[0]
-        if machine.revision == revision:
+        is_disturbed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
+        if view.is_of(machine.items) and not is_disturbed:
             rows = [row for answer in answers for row in answer.rows]
-            return _combined(query, revision, rows, sum(answer.count for answer in answers))
-    # The dict keeps changing, and the answers must be from one moment.
+            return _combined(query, view.revision, rows, sum(answer.count for answer in answers))
+    # These keys keep changing, and the answers must be from one moment.
     revision = machine.settled
     items = machine.copy()
     after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None

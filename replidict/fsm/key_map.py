@@ -57,7 +57,8 @@ FOUND_AT_ONCE = 20_000
 class FrozenView(Mapping[Hashable, "Item"]):
     """A point-in-time view of a large map that may continue to change. Thread-safe."""
 
-    def __init__(self, items: dict[Hashable, Item], plain: bool) -> None:
+    def __init__(self, items: dict[Hashable, Item], plain: bool, revision: int = 0) -> None:
+        self.revision = revision
         self._items = items
         self._plain = plain
         self._count = len(items)
@@ -81,14 +82,20 @@ class FrozenView(Mapping[Hashable, "Item"]):
         """Return the canonical keys that have changed since the view began."""
         return list(self._before)
 
-    def _find(self, where: Hashable) -> Item | None:
+    def is_of(self, items: dict[Hashable, Item]) -> bool:
+        """Whether this is a view of that map. `clear` and snapshots replace the map without telling its views."""
+        return items is self._items
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item of a key, or None."""
+        where = key if type(key) is str else canonical_key_of(key)
         # Read `_items` before `_before`: when a key changes, its old item is saved in `_before` first.
         item = self._items.get(where)
         return self._before.get(where, item)
 
     @override
     def __getitem__(self, key: Hashable) -> Item:
-        item = self._find(key if type(key) is str else canonical_key_of(key))
+        item = self.find(key)
         if item is None:
             raise KeyError(key)
         return item
@@ -155,7 +162,7 @@ class FrozenView(Mapping[Hashable, "Item"]):
             while keys:
                 part = keys[: -PART - 1 : -1]
                 del keys[-PART:]
-                present = [*map(self._items.get, part)]  # read these first, as in `_find`
+                present = [*map(self._items.get, part)]  # read these first, as in `find`
                 found = zip(part, map(self._before.get, part, present), strict=True)
                 yield [(where, item) for where, item in found if item is not None and where not in gone]
                 yield_gil()
@@ -184,14 +191,18 @@ class FrozenPairs(ItemsView[Hashable, "Item"]):
 class FrozenViews(dict[int, "weakref.ref[FrozenView]"]):
     """Every `FrozenView` of one map that is still being read."""
 
-    def begin(self, items: dict[Hashable, Item], plain: bool) -> FrozenView:
+    unchanged: FrozenView | None = None
+    """A view that readers share until the next change, because beginning one would slow down a short read."""
+
+    def begin(self, items: dict[Hashable, Item], plain: bool, revision: int) -> FrozenView:
         """Return a new `FrozenView`. The caller must check afterwards that no change was in progress."""
-        view = FrozenView(items, plain)
+        view = FrozenView(items, plain, revision)
         self[id(view)] = weakref.ref(view)
         return view
 
     def keep(self, where: Hashable, present: Item | None, following: Item | None) -> None:
         """Make each `FrozenView` save the current item of a key that is about to change."""
+        self.unchanged = None
         stays = present is not None and following is not None and present.position == following.position
         for number, reference in list(self.items()):
             if (view := reference()) is None:
@@ -443,22 +454,25 @@ class KeyMap:
         With `hide`, the `FrozenView` leaves out the keys that are hidden from readers. A small map is quicker to copy,
         so it gets a view only with `if_small`.
         """
+        view = self._views.unchanged if if_small else None
+        if view is not None and view.is_of(self.readable) and view.revision == self.settled == self.revision:
+            return view
         for _ in range(TRIES):
             items = self.items
             views = self._views
             settled = self.settled
             if len(items) <= COPY_AT_ONCE and not if_small:
                 return None
-            readable = self.readable
-            if isinstance(readable, StandIn):
-                readable = readable.find()
+            shown = self.readable
+            readable = shown.find() if isinstance(shown, StandIn) else shown
             if (readable is items or type(readable) is Hiding) and self.revision == settled:
-                view = views.begin(items, self.plain)
+                view = views.begin(items, self.plain, settled)
                 if hide and isinstance(readable, Hiding):
                     view.hide(readable.hidden)
-                # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`
-                # before it looks for views.
-                if self.revision == settled:
+                # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`,
+                # or hides keys, before it looks for views.
+                if self.revision == settled and self.readable is shown and self.items is items:
+                    views.unchanged = view if readable is items else None
                     return view
             pause()
         return None

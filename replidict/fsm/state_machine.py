@@ -307,8 +307,11 @@ class StateMachine(KeyMap):
             if keys:
                 self.hidden_by = milliseconds
                 self.hidden = keys
-                self._note((key, self.items[key].key, False) for key in keys)
                 self.readable = Hiding(self.items, keys)
+                if self._views:  # their readers must know every key that leaves the index
+                    for key in keys:
+                        self._views.keep(key, self.items[key], self.items[key])
+                self._note((key, self.items[key].key, False) for key in keys)
         return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
@@ -316,9 +319,9 @@ class StateMachine(KeyMap):
         keys = self.hidden
         self.hidden = []
         self.hidden_by = 0
+        self._note((key, self.items[key].key, True) for key in keys if key in self.items)
         if type(self.readable) is Hiding:
             self.readable = self.items
-        self._note((key, self.items[key].key, True) for key in keys if key in self.items)
 
     def _raise_level(self, level: int, identity: str) -> None:
         if level > LEVEL:

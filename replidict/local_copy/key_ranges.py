@@ -7,8 +7,8 @@ Rules:
    and `settled` is set to the same number as `revision`. So if `revision` is the same before and after a read, at
    most one entry became visible during the read: the one that was being applied when the read began. If `settled` was
    equal to `revision` at that time, there was no such entry.
-2. A page of sorted keys is read from the dict itself. If the dict keeps changing during the read, the page is read
-   from a copy of the whole dict instead.
+2. A read of many keys uses a `FrozenView`, so that writes don't make it start over. The index of sorted keys goes on
+   changing, but differs from the view only in the view's `changed_keys`. Ask for those after reading the index.
 3. Expired keys are hidden before an entry removes them. Hiding them replaces `readable`, but leaves `revision`
    unchanged.
 """
@@ -25,9 +25,10 @@ from typing_extensions import override
 
 from replidict.fsm.key_index import Ends, KeyIndex
 from replidict.fsm.key_map import FrozenPairs, FrozenView
-from replidict.fsm.key_range import KeyRange
+from replidict.fsm.key_range import KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.equality import canonical_key_of
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil import pause
 from replidict.runtime.threads import in_node_thread
@@ -36,7 +37,7 @@ Result = TypeVar("Result")
 Find: TypeAlias = Callable[[str], Item | None]
 
 TRIES = 3
-"""How many times a read is attempted on the live dict before it falls back to a copy."""
+"""How many times a read is attempted before it falls back to a copy."""
 
 PAUSES = 50
 """The maximum number of times that a read pauses to let the thread that applies log entries finish an entry. There must
@@ -71,14 +72,13 @@ def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[in
 
 def find_together(machine: StateMachine, keys: Sequence[Hashable]) -> list[Item | None]:
     """Return the item of each key, or None, all from the same moment."""
-    for _ in range(TRIES):
-        _await_entry(machine)
-        settled = machine.settled
-        readable = machine.readable
-        found = [*map(machine.find, keys)]
-        if machine.revision == settled == machine.settled and machine.readable is readable:
-            return found
-    return [*map(machine.copy().get, keys)]
+    settled = machine.settled
+    readable = machine.readable
+    found = [*map(machine.find, keys)]
+    if machine.revision == settled == machine.settled and machine.readable is readable:
+        return found
+    view = machine.frozen_view(if_small=True)
+    return [*map(machine.copy().get if view is None else view.find, keys)]
 
 
 def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | None, int | None]:
@@ -121,13 +121,19 @@ def keys_in_order(
     one of these encoded keys, and the first list is empty.
     """
 
-    def read(index: KeyIndex, find: object) -> tuple[list[str], list[bytes]] | None:
-        texts = [] if isinstance(after, bytes) else index.texts(prefix, after, limit)
-        left = None if limit is None or texts is None else limit - len(texts)
-        others = [] if prefix or left == 0 else index.others(after if isinstance(after, bytes) else None, left)
-        return None if texts is None or others is None else (texts, others)
+    def read(index: KeyIndex, view: FrozenView) -> tuple[list[str], list[bytes]] | None:
+        texts = [] if isinstance(after, bytes) else _page(index, view, prefix, after, limit)
+        if texts is None:
+            return None
+        left = None if limit is None else limit - len(texts)
+        if prefix or left == 0:
+            return texts, []
+        others = index.others(after if isinstance(after, bytes) else None, left)
+        if others is None or any(type(key) is not str for key in view.changed_keys()):
+            return None
+        return texts, others
 
-    return _at_rest(machine, prefix, read)[1]
+    return _with_view(machine, prefix, read)
 
 
 def pairs_in_order(
@@ -139,35 +145,61 @@ def pairs_in_order(
     Returns two values: the last revision that the pairs are sure to include, and the pairs.
     """
 
-    def read(index: KeyIndex, find: Find) -> list[tuple[str, Item]] | None:
-        keys = index.texts(prefix, after, limit, reverse)
-        return None if keys is None else [(key, item) for key in keys if (item := find(key)) is not None]
+    def read(index: KeyIndex, view: FrozenView) -> tuple[int, list[tuple[str, Item]]] | None:
+        keys = _page(index, view, prefix, after, limit, reverse)
+        if keys is None:
+            return None
+        return view.revision, [(key, item) for key in keys if (item := view.find(key)) is not None]
 
-    return _at_rest(machine, prefix, read)
+    return _with_view(machine, prefix, read)
+
+
+def _page(
+    index: KeyIndex, view: FrozenView, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+) -> list[str] | None:
+    """Like `index.texts`, but return the keys that the view has (rule 2)."""
+    asked = limit
+    while (keys := index.texts(prefix, after, asked, reverse)) is not None:
+        changed = view.changed_keys()
+        changed_here = {*range_after(prefix, after, reverse).among(changed)} if changed else None
+        if not changed_here:
+            return keys if asked == limit else keys[:limit]
+        page = [key for key in keys if key not in changed_here]
+        if limit is None or len(keys) != asked or len(page) >= limit:
+            page += [key for key in changed_here if view.find(key) is not None]
+            page.sort(reverse=reverse)
+            return page[:limit]
+        asked = limit + 2 * len(changed_here)
+    return None
 
 
 def count_keys(machine: StateMachine, prefix: str) -> int:
     """Return the number of str keys that begin with `prefix`."""
-    return _at_rest(machine, prefix, lambda index, _: index.count(prefix))[1]
+    return _ask_index(machine, prefix, lambda index: index.count(prefix))
 
 
 def count_entries(machine: StateMachine, prefix: str) -> int:
     """Return the number of entries in the stream with this prefix."""
-    return _at_rest(machine, prefix, lambda index, _: index.count_entries(prefix))[1]
+    return _ask_index(machine, prefix, lambda index: index.count_entries(prefix))
 
 
 def items_under(machine: StateMachine, prefix: str) -> Mapping[Hashable, Item]:
     """Return the items whose keys begin with `prefix`, in insertion order and without the prefix."""
 
-    def read(index: KeyIndex, find: Find) -> Mapping[Hashable, Item] | None:
-        is_temporary = index is not machine.key_index
-        ends = None if is_temporary else index.ends(prefix, machine.items)
-        if ends is not None and (view := machine.frozen_view(if_small=True)) is not None:
-            return FrozenPart(view, prefix, ends)
-        keys = index.texts(prefix, None, None)
-        return None if keys is None else _look_up(prefix, keys, find)
+    def read(index: KeyIndex, view: FrozenView) -> Mapping[Hashable, Item] | None:
+        items = machine.items
+        if view.is_of(items) and (ends := index.ends(prefix, items)) is not None:
+            may_have_lost_an_end = any(key in view for key in _changed_under(view, prefix))
+            return None if may_have_lost_an_end else FrozenPart(view, prefix, ends)
+        keys = _page(index, view, prefix, None, None)
+        return None if keys is None else _look_up(prefix, keys, view.find)
 
-    return _at_rest(machine, prefix, read)[1]
+    return _with_view(machine, prefix, read)
+
+
+def _changed_under(view: FrozenView, prefix: str) -> list[str]:
+    changed = view.changed_keys()
+    return KeyRange(prefix).among(changed) if changed else []
 
 
 def _look_up(prefix: str, keys: Iterable[str], find: Find) -> dict[Hashable, Item]:
@@ -194,8 +226,8 @@ class FrozenPart(Mapping[Hashable, Item]):
         if (view := self._view) is not None:
             # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
             remaining = self._ends.order.keys.copy()
-            changed = KeyRange(self._prefix).among(view.changed_keys())
-            self._listed = _look_up(self._prefix, chain(remaining, changed), view.get)
+            changed = _changed_under(view, self._prefix)
+            self._listed = _look_up(self._prefix, chain(remaining, changed), view.find)
             self._view = None
         return self._listed
 
@@ -203,8 +235,7 @@ class FrozenPart(Mapping[Hashable, Item]):
         """Return the keys that may have changed since that moment."""
         if (view := self._view) is None:
             return KeyRange("").among(self._listed)
-        changed = KeyRange(self._prefix).among(view.changed_keys())
-        return [key[len(self._prefix) :] for key in changed]
+        return [key[len(self._prefix) :] for key in _changed_under(view, self._prefix)]
 
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
         """Yield all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
@@ -240,45 +271,42 @@ class FrozenPart(Mapping[Hashable, Item]):
 
 def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
     """Return the str keys that begin with `prefix` and contain a rare `text`, in no particular order."""
-    return [
-        key for key in _at_rest(machine, prefix, lambda index, _: index.containing(text))[1] if key.startswith(prefix)
-    ]
+    return [key for key in _ask_index(machine, prefix, lambda index: index.containing(text)) if key.startswith(prefix)]
 
 
-def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
-    """Call `read` with the key index and a function that looks up an item. `read` returns None if it can't use the
-    index now. If the dict changes during all `TRIES` attempts or no index is available, fall back to a temporary index
-    of the keys that begin with `prefix`.
+def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Result | None]) -> Result:
+    """Put a quick question to the index, and repeat it if a key with this prefix has changed meanwhile."""
 
-    Returns two values: the last revision that the result is sure to include, and the result.
-    """
+    def read(index: KeyIndex, view: FrozenView) -> Result | None:
+        found = ask(index)
+        return None if _changed_under(view, prefix) else found
+
+    return _with_view(machine, prefix, read, hide=False)  # hidden keys would count as changed, and the index lacks them
+
+
+def _with_view(
+    machine: StateMachine, prefix: str, read: Callable[[KeyIndex, FrozenView], Result | None], *, hide: bool = True
+) -> Result:
+    """Call `read` with the key index and a view of the dict (rule 2). `read` returns None to ask for another attempt.
+    After `TRIES` attempts, fall back to a copy of the keys that begin with `prefix`, with a temporary index."""
     for _ in range(TRIES):
         index = _index(machine)
-        _await_entry(machine)
-        settled = machine.settled
-        readable = machine.readable
-        readable.get("")  # raises if the node has stopped
-        found = read(index, machine.find) if index is not None else None
-        at_rest = machine.revision == settled == machine.settled and machine.readable is readable
-        if at_rest and machine.key_index is index and found is not None:
-            return settled, found
+        view = machine.frozen_view(hide=hide, if_small=True)
+        if view is not None and index is not None and index is machine.key_index:
+            found = read(index, view)
+            if found is not None:
+                return found
     settled = machine.settled
-    held = machine.copy()
+    pairs = machine.copy().items()
     if prefix:
-        held = {key: item for key, item in held.items() if type(key) is str and key.startswith(prefix)}
+        held = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
+    else:
+        held = {canonical_key_of(key): item for key, item in pairs}
     index = KeyIndex()
     index.fill(held)
-    found = read(index, held.get)
+    found = read(index, FrozenView(held, plain=False, revision=settled))
     assert found is not None
-    return settled, found
-
-
-def _await_entry(machine: StateMachine) -> None:
-    """If a log entry is being applied, wait briefly for it to finish."""
-    for _ in range(PAUSES):
-        if machine.settled == machine.revision or in_node_thread():
-            return
-        pause()
+    return found
 
 
 def _index(machine: StateMachine) -> KeyIndex | None:

@@ -150,7 +150,6 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     copied = mock.Mock(side_effect=AssertionError("it was copied"))
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
     monkeypatch.setattr(key_map, "pause", finish)
-    monkeypatch.setattr(key_ranges, "pause", finish)
     monkeypatch.setattr(key_map.Overlay, "copy", copied)
     monkeypatch.setattr(KeyMap, "copy", copied)
     assert read(machine) == 2
@@ -273,15 +272,12 @@ def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
 
 
 def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If changes keep disturbing a scan, it reads the pairs from a copy."""
+    """If other readers keep the index busy, a scan reads the pairs from a copy."""
     d.update({f"k{number}": number for number in range(50)} | {1: 1})
     texts = KeyIndex.texts
 
     def disturbed(self: KeyIndex, *arguments: Any) -> list[str] | None:
-        found = texts(self, *arguments)
-        if self is copy_of(d).machine.key_index:
-            d["k1"] = d["k1"] + 1
-        return found
+        return None if self is copy_of(d).machine.key_index else texts(self, *arguments)
 
     monkeypatch.setattr(KeyIndex, "texts", disturbed)
     revision, pairs = pairs_in_order(copy_of(d).machine, "k1", "k10", 3)
