@@ -238,7 +238,7 @@ class ReadSet:
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
         readable = self._machine.readable
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
-        same = revision == self.revision and self._machine.readable is self._readable
+        same = revision == self.revision == self._machine.revision and self._machine.readable is self._readable
         if not same and self.whole:
             self._abort()
         if not same and self._seen:
@@ -313,7 +313,10 @@ class ReadSet:
     def _advance_with(self, read: Callable[[], Result]) -> Result:
         """Like `_advance`, but also call `read` at the moment of the comparison, and return its result.
 
-        Comparing many reads can take longer than the pauses of a busy writer, so the last attempt uses a copy.
+        An entry that is being applied can become visible at any moment. It may remove a key that was once found absent,
+        so the reads are then compared both before and after `read`.
+
+        Comparing many reads can take longer than the pauses of a busy writer, so the last attempt uses copies.
         """
         machine = self._machine
         is_quick = len(self._seen) <= FEW_KEYS and not self.ranges
@@ -322,17 +325,23 @@ class ReadSet:
             settled = machine.settled
             revision = machine.revision
             readable = machine.readable
+            changed = None
+            if settled != revision:
+                changed = self._compare(None if is_quick else self._written_after(compared))
             found = read()
-            changed = self._compare(None if is_quick else self._written_after(compared))
+            if changed is None:
+                changed = self._compare(None if is_quick else self._written_after(compared))
             is_one_moment = machine.revision == revision and machine.readable is readable
             if changed is not None or (is_one_moment and (settled == revision or not self.ranges)):
                 break
             compared = settled
         else:
-            settled, (readable, found, copy) = within_a_step(
-                machine, lambda: (machine.readable, read(), machine.copy())
+            settled, (readable, before, found, after) = within_a_step(
+                machine, lambda: (machine.readable, machine.copy(), read(), machine.copy())
             )
-            changed = self._compare_with(copy, settled)
+            changed = self._compare_with(before, settled)
+            if changed is None:
+                changed = self._compare_with(after, settled)
         if changed is not None:
             self._outdated = changed
         elif self._outdated is None:

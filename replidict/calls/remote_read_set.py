@@ -166,7 +166,7 @@ class RemoteReadSet(ReadSet):
     def _copy_all(self) -> Mapping[Hashable, Item]:
         self._needs_node = True
         revision, items = self._keyspace.fetch_all()
-        if revision != self.revision and (changed := self._compare_with(items, revision)) is not None:
+        if (changed := self._compare_with(items, revision)) is not None:
             self.changed = changed
             raise Changed
         self.revision = revision

@@ -12,11 +12,12 @@ import pytest
 from replidict import Options, ReadTimeout, ReplicatedDict, TransactionConflict
 from replidict.api.transact import Attempts
 from replidict.calls.keyspace import Keyspace
-from replidict.calls.read_set import FEW_KEYS
+from replidict.calls.read_set import FEW_KEYS, Changed, ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.fsm.key_map import Hiding, KeyMap
+from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
-from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, wait_until
+from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until
 from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of
 
@@ -206,3 +207,39 @@ def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
             meanwhile(d.delete_many, ["a1", "a2"])
             d.update({f"c/{number}": 0 for number in range(others)})
             t.get("a2")
+
+
+@pytest.mark.parametrize(("earlier", "tries"), [(0, TRIES), (2 * FEW_KEYS, TRIES), (2 * FEW_KEYS, 0)])
+def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch, replidict_dict, tries, earlier):
+    """The removal of the flag becomes visible just after the status is read. Without tries, copies are compared."""
+    d = replidict_dict
+    monkeypatch.setattr("replidict.calls.read_set.TRIES", tries)
+    machine = copy_of(d).machine
+    reads = ReadSet(Keyspace(copy_of(d), Options()), None)
+    assert not any(map(reads.find, [*range(earlier), "flag"]))
+    d.update(flag=True, status="busy")
+
+    def read():
+        status = machine.find("status")
+        machine.items.pop("flag", None)
+        return status
+
+    with (
+        standing_still(d),
+        mock.patch.object(machine, "revision", machine.revision + 1),
+        mock.patch.dict(machine.items),pytest.raises(Changed)
+    ):
+        reads._read(read)
+
+
+def test_a_scan_of_all_keys_that_shows_an_unfinished_entry_must_fit_the_earlier_reads(replidict_dict):
+    """Such a scan reports the revision before that entry."""
+    d = replidict_dict
+    d.update(a=1, b=1)
+    machine = copy_of(d).machine
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        assert t["a"] == 1
+        settled = machine.settled
+        meanwhile(d.update, {"a": 2, "b": 2})
+        with mock.patch.object(Keyspace, "pairs", return_value=(settled, [*machine.items.items()])):
+            t.scan()
