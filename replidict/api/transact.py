@@ -242,7 +242,7 @@ class Attempts:
             raise conflict(self._conflict)
         if self._copy.lock_names and self._runs != self._most and (turns := self._own_turns()) is not None:
             locked = turns.locked(state.reads.keys)
-            prefix_locks = turns.locked_prefixes(state.writes)
+            prefix_locks = turns.locked_prefixes(state.written())
             turns.wanted.update(prefix_locks)
             if locked is not None or prefix_locks:
                 raise conflict(locked or [])

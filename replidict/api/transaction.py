@@ -289,6 +289,10 @@ class TransactionState:
         """Whether there is anything to commit."""
         return bool(self.writes or self.jobs or self.entries or self.cleared)
 
+    def written(self) -> list[Hashable]:
+        """Return the keys that the commit writes. The prefix of a queue or stream stands for its new entries."""
+        return [*self.writes, *(decode_key(job.key) for job in self.jobs), *(each.prefix for each in self.entries)]
+
     def check_open(self) -> None:
         """Raise `ReplidictError` if the transaction has ended."""
         if self.over:

@@ -27,6 +27,7 @@ from contextlib import suppress
 from replidict.calls.read_set import ReadSet
 from replidict.errors import ReplidictError
 from replidict.fsm.access.rights import (
+    LOCK_KEY_MAX,
     TRANSACT_LOCK,
     Access,
     Touch,
@@ -153,12 +154,13 @@ class Turns:
     def want(self, keys: Collection[Hashable], reads: ReadSet) -> None:
         """Add the locks for a conflict over these keys to `wanted`.
 
-        If there are no keys, the conflict was over a prefix or the whole dict, and its lock is `WHOLE`. Most tokens can
-        neither take nor see that. So each prefix that the transaction has read and may write has a lock, too, which
-        holds up only the transactions that write there.
+        If there are no keys, the conflict was over a prefix or the whole dict, or with the holder of such a lock. The
+        lock of a prefix holds up only the transactions that write there.
         """
         access = self._copy.access
-        names = map(lock_of, keys) if keys else [WHOLE, *_prefix_locks(reads, access)]
+        names = [*map(lock_of, keys)] or _prefix_locks(reads, access)
+        if not keys and WHOLE in self._copy.lock_names:
+            names.append(WHOLE)
         self.wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
 
     def take(self) -> Steps[bool]:
@@ -215,7 +217,12 @@ class Turns:
 
 
 def _prefix_locks(reads: ReadSet, access: Access | None) -> list[str]:
-    """Return the names of the locks for the prefixes that a transaction has read and may write."""
-    read = [""] if reads.whole else [each.prefix for each in reads.ranges]
-    writable = outermost(read) if access is None else Access(access.name, (), access.write).visible(*read)
-    return [lock_of_prefix(prefix) for prefix in writable[:PREFIX_LOCKS_MAX] if prefix]
+    """Return the names of the locks for the prefixes that a transaction has read and may write. Prefixes are shortened
+    until they are few enough, and fit into a name."""
+    read = ("",) if reads.whole else tuple(each.prefix for each in reads.ranges)
+    for length in reversed(range(LOCK_KEY_MAX)):
+        read = outermost(prefix[:length] for prefix in read)
+        if len(read) <= PREFIX_LOCKS_MAX:
+            break
+    writable = read if access is None else Access(access.name, (), access.write).visible(*read)
+    return [lock_of_prefix(prefix) if prefix else WHOLE for prefix in writable[:PREFIX_LOCKS_MAX]]

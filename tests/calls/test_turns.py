@@ -128,3 +128,49 @@ def test_a_call_that_loses_in_its_turn_does_not_deadlock():
 
     simulate(workload, nodes=2, seconds=15, faults=())
     assert sorted(finished) == [0, 1]
+
+
+SCANS = {
+    "one prefix": lambda t: t.scan("p/"),
+    "many prefixes": lambda t: [t.scan(f"p/{each}") for each in "abcdefghijklmnopqrstuvwxyz"],
+    "a long prefix": lambda t: [t.scan("p/a"), t.scan("p/" + "x" * 100)],
+}
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("read", SCANS.values(), ids=SCANS)
+def test_the_turn_of_a_scan_holds_up_only_transactions_that_write_there(read):
+    """That includes those that append to a stream there."""
+    waited = {}
+
+    async def workload(d, node, random):
+        async def time(name, body):
+            began = asyncio.get_running_loop().time()
+            await d.transact(body, timeout=100)
+            waited[name] = asyncio.get_running_loop().time() - began > 3
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(take_a_turn(d, read, seconds=5, timeout=100))
+            await until_locked(d)
+            group.create_task(time("key", lambda t: t.set("p/a", 0)))
+            group.create_task(time("entry", lambda t: d.stream("p/a/").append(0, t)))
+            await asyncio.sleep(0.5)
+            group.create_task(time("elsewhere", lambda t: t.set("visits", len(t.scan("q/")))))
+
+    simulate(workload, nodes=1, seconds=10, faults=())
+    assert waited == {"key": True, "entry": True, "elsewhere": False}
+
+
+@pytest.mark.simulated
+def test_a_scan_waits_for_the_turn_of_a_transaction_over_the_whole_dict():
+    """It runs once more, instead of again and again."""
+    runs = []
+
+    async def workload(d, node, random):
+        turn = asyncio.create_task(take_a_turn(d, len, seconds=5, timeout=100))
+        await until_locked(d)
+        await d.transact(lambda t: t.set("q/a", runs.append(t.scan("q/"))), attempts=5, timeout=100)
+        await turn
+
+    simulate(workload, nodes=1, seconds=10, faults=())
+    assert len(runs) == 2
