@@ -18,13 +18,15 @@ from collections.abc import (
 from contextvars import ContextVar
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, overload
 
+from sortedcontainers import SortedDict
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
 from replidict.api.leases import BaseLease, modifiers_of
 from replidict.api.scheduling.listing import page_without_records, without_records
+from replidict.api.scheduling.records import FOLDER
 from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
 from replidict.calls.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
 from replidict.calls.keyspace import Keyspace, warn_of_key, warn_of_missing_separator
@@ -37,7 +39,7 @@ from replidict.calls.writeback import ValueSource, tracker_for
 from replidict.errors import EncodingError, ReplidictError, TooLarge, TransactionConflict, brief, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
-from replidict.fsm.key_range import KeyRange
+from replidict.fsm.key_range import ByPrefix, KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import Prepared
@@ -76,19 +78,50 @@ class Own:
         self.moved = False
 
 
+class Listing(dict[Any, Any]):
+    """The content of the dict or of a sub-dict, including a transaction's own writes. It maps each key, without the
+    prefix and in the dict's order, to an object whose `value` is the encoded value."""
+
+    may_have_records = True
+    """False if it is known to have no record of a schedule, which a view with a type would leave out."""
+
+    def put(self, key: Hashable, own: Own) -> None:
+        """Apply the writes to a key."""
+        if own.value is None or own.moved:
+            self.pop(key, None)
+        if own.value is not None:
+            self[key] = own
+        if type(key) is str and FOLDER in key:
+            self.may_have_records = True
+
+
 class OwnWrites(dict[Hashable, Own]):
-    """The writes of one transaction, by full key. New keys are in insertion order."""
+    """The writes of one transaction, by full key. New keys are in insertion order.
+
+    What a listing, a page or a count needs is worked out once, and then kept up to date.
+    """
+
+    _sorted: SortedDict[str, int] | None = None  # the str keys, each with a number that gives their insertion order
+    _last_number = 0
+    _listings: ByPrefix[Listing] | None = None
+    _growth = 0  # by how many keys the writes make the dict grow, except for those in `_maybe_new`
+
+    def __init__(self) -> None:
+        self._maybe_new: list[Hashable] = []
 
     def store(self, key: Hashable, operation: Store, data: bytes) -> None:
         """Add an operation that changes the value of a key. `data` is the resulting encoded value."""
         own = self.get(key)
         if own is None:
-            self[key] = Own(data, operation)
+            self._maybe_new.append(key)
+            self._add(key, Own(data, operation))
             return
         if own.value is None:  # the key was removed, so it is now inserted at the end
             del self[key]
-            self[key] = own
             own.moved = True
+            own.value = data
+            self._growth += 1
+            self._add(key, own)
         elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
             operation = _with_key_of(own.operations[own.moved], operation)
@@ -96,19 +129,64 @@ class OwnWrites(dict[Hashable, Own]):
         own.operations.append(operation)
         own.value = data
 
-    def over(self, base: Mapping[Hashable, Item]) -> Mapping[Any, Any]:
-        """Return what the dict would contain if the writes were applied to `base`. The result maps each key, in the
-        dict's order, to an object whose `value` is the encoded value."""
-        if not self:
-            return base
-        found: dict[Any, Any] = {}
-        for key, item in base.items():
-            own = self.get(key)
-            if own is None:
-                found[key] = item
-            elif own.value is not None and not own.moved:
-                found[key] = own
-        return found | {key: own for key, own in self.items() if own.value is not None and key not in found}
+    def delete(self, key: Hashable, operation: cmd.Delete) -> None:
+        """Add the removal of a key that exists."""
+        self._growth -= 1
+        self._add(key, Own(None, operation))
+
+    def _add(self, key: Any, own: Own) -> None:
+        self[key] = own
+        if self._sorted is not None:
+            self._sort_in(self._sorted, key)
+        if self._listings is not None:
+            for prefix in self._listings.prefixes_of(key):
+                self._listings[prefix].put(key.removeprefix(prefix) if prefix else key, own)
+
+    def _sorted_keys(self) -> SortedDict[str, int]:
+        if self._sorted is None:
+            keys: SortedDict[str, int] = SortedDict()
+            for key in self:
+                self._sort_in(keys, key)
+            self._sorted = keys
+        return self._sorted
+
+    def _sort_in(self, keys: SortedDict[str, int], key: Hashable) -> None:
+        if isinstance(key, str):
+            self._last_number += 1
+            keys[str.__str__(key)] = self._last_number
+
+    def page(self, keys: KeyRange, limit: int | None, reverse: bool) -> dict[str, Own]:
+        """Return the writes in a range, in the order of their keys, up to the `limit`th that stores a value."""
+        found: dict[str, Own] = {}
+        stored = 0
+        for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse) if self else ():
+            if stored == limit:
+                break
+            found[key] = self[key]
+            stored += self[key].value is not None
+        return found
+
+    def count(self, reads: ReadSet) -> int:
+        """Return the number of keys in the whole dict after these writes."""
+        count, new = reads.count(self._maybe_new)
+        self._maybe_new.clear()
+        self._growth += new
+        return count + self._growth
+
+    def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> Listing:
+        """Return the listing of a keyspace, which later writes change. `base` has its full keys before any write."""
+        prefix = keyspace.prefix
+        if self._listings is None:
+            self._listings = ByPrefix()
+        if prefix in self._listings:
+            return self._listings[prefix]
+        written: Iterable[Any] = self
+        if prefix and self:
+            written = sorted(self.page(KeyRange(prefix), None, False), key=self._sorted_keys().__getitem__)
+        listing = Listing(keyspace.own_part(base).items())
+        for key in written:
+            listing.put(key.removeprefix(prefix) if prefix else key, self[key])
+        return self._listings.add(prefix, listing)
 
 
 def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
@@ -493,12 +571,23 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         item = self._reads.find(key)
         return None if item is None else item.value
 
-    def _snapshot(self) -> Mapping[Any, Any]:
-        """Return the content of the dict, including the transaction's own writes. The result maps each key, in the
-        dict's order, to an object whose `value` is the encoded value."""
+    def _listing(self) -> Mapping[Any, Any]:
+        """Return the content of this view, as in `Listing`. Later writes may change it."""
         self._state.check_open()
-        items = self._keyspace.own_part(self._own.over(self._reads.everything(self._prefix)))
-        return without_records(self._codec, items)
+        base = self._reads.everything(self._prefix)
+        if not self._prefix and not self._own:
+            return without_records(self._codec, base)
+        listing = self._own.listing(self._keyspace, base)
+        if self._codec.converter is None or not listing.may_have_records:
+            return listing
+        shown = without_records(self._codec, listing)
+        listing.may_have_records = shown is not listing
+        return shown
+
+    def _snapshot(self) -> Mapping[Any, Any]:
+        """Like `_listing`, but later writes don't add or remove keys."""
+        items = self._listing()
+        return items.copy() if isinstance(items, Listing) else items
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -569,8 +658,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def __len__(self) -> int:
         self._state.check_open()
         if self._prefix or self._reads.copy_with("") is not None or not self._state.copy.reads_all:
-            return len(self._snapshot())
-        return self._reads.count({key: mine.value is not None for key, mine in self._own.items()})
+            return len(self._listing())
+        return self._own.count(self._reads)
 
     @override
     def __iter__(self) -> Iterator[K]:
@@ -578,7 +667,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     @override
     def __reversed__(self) -> Iterator[K]:
-        return iter([*reversed(self._snapshot())])
+        return iter([*reversed(self._listing())])
 
     @override
     def keys(self) -> KeysView[K]:
@@ -628,18 +717,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         keyspace = self._keyspace
         prefix = keyspace.full_prefix(prefix)
         after = None if after is None else keyspace.full_key(after)
-
-        def wanted(key: Hashable) -> TypeGuard[str]:
-            if type(key) is not str or not key.startswith(prefix):
-                return False
-            return after is None or (key < after if reverse else key > after)
-
-        own = {key: mine for key, mine in self._own.items() if wanted(key)}
+        own = self._own.page(range_after(prefix, after, reverse), limit, reverse)
         removed = sum(mine.value is None for mine in own.values())
-        if (copy := self._reads.copy_with(prefix)) is not None:
-            base: list[tuple[str, Any]] = [(key, item) for key, item in copy.items() if wanted(key)]
-        else:
-            base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)
+        base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
         page = keyspace.own_part({key: found[key] for key in sorted(found, reverse=reverse)[:limit]})
@@ -696,7 +776,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         full_key = self._keyspace.full_key(key) if self._prefix else key
         encoded = self._reads.found(full_key)
         assert encoded is not None  # the key exists, so it can be encoded
-        self._own[full_key] = Own(None, cmd.Delete(encoded))
+        self._own.delete(full_key, cmd.Delete(encoded))
         if self._state.values is not None:
             self._state.values.deleted(full_key)
 
@@ -736,7 +816,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             KeyError: The dict is empty.
             DecodingError, ReplidictError: As for `pop`.
         """
-        for key in reversed(self):
+        for key in reversed(self._listing()):
             return key, self.pop(key)
         raise KeyError("popitem(): dictionary is empty")
 

@@ -14,13 +14,14 @@ Rules:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from operator import attrgetter
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from os.path import commonprefix
 from typing import Any, NoReturn
 
 from replidict.calls.keyspace import Keyspace
+from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.key_map import Hiding
-from replidict.fsm.key_range import KeyRange, range_after
+from replidict.fsm.key_range import ByPrefix, KeyRange, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.transactions import summaries, summary
 from replidict.fsm.values.equality import canonical_key_of
@@ -64,7 +65,9 @@ class ReadSet:
         """Whether the transaction depends on the whole dict."""
         self.ranges: dict[KeyRange, tuple[int, int]] = {}
         """The `summary` of each range on which the transaction depends. Empty if it depends on the whole dict."""
-        self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
+        self._ranges_under: ByPrefix[list[KeyRange]] = ByPrefix()  # by what all keys of a range begin with
+        self._copies: ByPrefix[Mapping[Hashable, Item]] = ByPrefix()  # all further reads of their keys use them
+        self._indexes: dict[str, KeyIndex] = {}  # of those copies from which a page was read
 
     @property
     def has_read(self) -> bool:
@@ -84,7 +87,7 @@ class ReadSet:
 
     def depends_on(self, key: Hashable) -> bool:
         """Whether a write to this key would conflict with the reads so far."""
-        return self.whole or key in self._seen or any(each.among([key]) for each in self.ranges)
+        return self.whole or key in self._seen or bool(self._ranges_with([key]))
 
     def depends_on_prefix(self, prefix: str) -> bool:
         """Whether writes to the keys with this prefix may conflict with the reads so far."""
@@ -118,7 +121,7 @@ class ReadSet:
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
-        if self._copies and (copy := self.copy_with(key if isinstance(key, str) else "")) is not None:
+        if self._copies and (copy := self.copy_with(key)) is not None:
             return copy.get(key)
         if type(key) is str and type(self._readable) is not Hiding:
             item = self._machine.find(key)
@@ -174,16 +177,14 @@ class ReadSet:
         """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
         return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
 
-    def copy_with(self, prefix: str) -> Mapping[Hashable, Item] | None:
-        """Return a copy that `everything` has made and that has all keys with this prefix, or None."""
-        for under, copy in self._copies.items():
-            if prefix.startswith(under):
-                return copy
-        return None
+    def copy_with(self, key: Hashable) -> Mapping[Hashable, Item] | None:
+        """Return a copy that `everything` has made of a prefix of this key, or None."""
+        prefixes = self._copies.prefixes_of(key) if self._copies else ()
+        return self._copies[prefixes[0]] if prefixes else None
 
     def everything(self, prefix: str) -> Mapping[Hashable, Item]:
-        """Return a copy of the dict, or of a part that has all keys with this prefix. Later reads use the same copy."""
-        copy = self.copy_with(prefix)
+        """Return a copy of the keys with this prefix, or of the whole dict. Later reads use the same copy."""
+        copy = self._copies.get(prefix)
         if copy is not None:
             return copy
         if prefix:
@@ -191,8 +192,7 @@ class ReadSet:
         else:
             copy = self._copy_all()
             self.whole = True
-        self._copies[prefix] = copy
-        return copy
+        return self._copies.add(prefix, copy)
 
     def _copy_all(self) -> Mapping[Hashable, Item]:
         self._widen()
@@ -215,22 +215,21 @@ class ReadSet:
             self.changed = []
         raise Changed
 
-    def count(self, present: Mapping[Hashable, bool]) -> int:
-        """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
-        whether the key now exists."""
+    def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
+        """Return the number of keys in the dict, and how many of the given keys it lacks."""
         machine = self._machine
         self._widen()
-        count = self._read(
-            lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
-        )
+        counts = self._read(lambda: (machine.count(), sum(machine.find(key) is None for key in keys)))
         self.whole = True
-        return count
+        return counts
 
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
         """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`. The
         transaction then depends on the range that they cover or, if that is not possible, on the whole dict."""
         if limit == 0:
             return []
+        if self.copy_with(prefix) is not None:
+            return self._page_of_copy(prefix, after, limit, reverse)
         is_part = bool(prefix) or limit is not None
         if is_part and not self.whole:
             return self._page_of_range(prefix, after, limit, reverse)
@@ -242,15 +241,20 @@ class ReadSet:
         if not same and self.whole:
             self._abort()
         if not same and self._seen:
-            return self._page_of_copy(after, reverse)  # a copy can be compared, however busy the dict is
+            self.everything("")  # a copy can be compared, however busy the dict is
+            return self._page_of_copy(prefix, after, limit, reverse)
         self.revision = revision
         self._readable = readable
         self.whole = True
         return found
 
-    def _page_of_copy(self, after: str | None, reverse: bool) -> list[tuple[str, Any]]:
-        items = self.everything("")
-        return [(key, items[key]) for key in sorted(range_after("", after, reverse).among(items), reverse=reverse)]
+    def _page_of_copy(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
+        under = max(self._copies.prefixes_of(prefix), key=len)
+        items = self._copies[under]
+        index = self._indexes.setdefault(under, KeyIndex())
+        if not index.filled:
+            index.fill(items)
+        return [(key, items[key]) for key in index.texts(prefix, after, limit, reverse) or ()]
 
     def _page_of_range(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
         is_first = not self.has_read
@@ -261,6 +265,8 @@ class ReadSet:
             last = found[-1][0]
             keys = keys._replace(first=last) if reverse else keys._replace(behind=last + "\0")
         seen = summary([item for _, item in found])
+        if keys not in self.ranges:
+            self._ranges_under.add(_common_prefix(keys), []).append(keys)
         if self.ranges.setdefault(keys, seen) != seen:
             self._abort()
         self._range_work += FEW_KEYS + len(found)
@@ -358,11 +364,22 @@ class ReadSet:
         ranges: Iterable[KeyRange] = self.ranges
         if written is not None:
             keys = [key for place in written if (key := self._by_place.get(place, place)) in self._seen]
-            ranges = _ranges_with(written, self.ranges)
+            ranges = self._ranges_with(written)
         changed = self._changed_keys(keys, self._machine.find)
         if changed or self.whole or not all(self._keyspace.has_summary(each, self.ranges[each]) for each in ranges):
             return changed
         return None
+
+    def _ranges_with(self, places: Iterable[Hashable]) -> set[KeyRange]:
+        """Return the ranges that contain any of these keys."""
+        under = self._ranges_under
+        return {
+            keys
+            for place in places
+            for prefix in under.prefixes_of(place)
+            for keys in under[prefix]
+            if keys.among([place])
+        }
 
     def _compare_with(self, items: Mapping[Hashable, Item], revision: int) -> list[Hashable] | None:
         """Like `_compare`, for a copy of the dict at this revision."""
@@ -414,11 +431,12 @@ def _hidden_in(readable: object) -> Collection[Hashable]:
     return readable.hidden if type(readable) is Hiding else ()
 
 
-def _ranges_with(places: Collection[Hashable], ranges: Collection[KeyRange]) -> Sequence[KeyRange]:
-    """Return the ranges that contain any of these keys."""
-    prefixes = tuple(map(attrgetter("prefix"), ranges))
-    near = [place for place in places if type(place) is str and place.startswith(prefixes)]
-    return [each for each in ranges if each.among(near)] if near else []
+def _common_prefix(keys: KeyRange) -> str:
+    """Return a prefix of all keys in a range. That of a page is usually longer than the prefix of its scan."""
+    if not keys.first or keys.behind is None:
+        return keys.prefix
+    common = commonprefix([keys.first, keys.behind])  # noqa: RUF071 -- these are not paths
+    return max(keys.prefix, common, key=len)
 
 
 def is_storable(keys: KeyRange) -> bool:

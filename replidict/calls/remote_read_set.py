@@ -11,7 +11,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -120,7 +120,7 @@ class RemoteReadSet(ReadSet):
         machine = self._machine
         if not is_copied and self._copies:  # a listing lacks the keys that may not be read
             self._copy.check_access(Touch("key", key, writes=False))
-        if (is_copied and not self._needs_node) or self.copy_with(key if isinstance(key, str) else "") is not None:
+        if (is_copied and not self._needs_node) or self.copy_with(key) is not None:
             return super().find(key)
         if (encoded := self.found(key)) is None:
             return None
@@ -131,7 +131,7 @@ class RemoteReadSet(ReadSet):
             revision, item = within_a_step(machine, lambda: machine.find(key))
             is_exact = revision == machine.revision
         else:
-            is_checked = len(self._seen) <= FEW and self._outdated is None
+            is_checked = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
             answer = self._checked([encoded]) if is_checked else self._keyspace.ask(Find([encoded]))
             revision = answer.revision
             item = next(iter(answer.rows), None)
@@ -147,20 +147,21 @@ class RemoteReadSet(ReadSet):
         return self._copy.deadline_of(item)
 
     @override
-    def count(self, present: Mapping[Hashable, bool]) -> int:
-        added = sum(there - (self.find(key) is not None) for key, there in present.items())
+    def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
+        lacking = sum(self.find(key) is None for key in keys)
         self._needs_node = True
         count = self._confirmed().count
         self.ranges = {}
         self.whole = True
-        return count + added
+        return count, lacking
 
     @override
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
         if prefix or limit is not None:
             self._needs_node = self._needs_node or not self._copy.copies(prefix)
-            return super().page(prefix, after, limit, reverse)
-        return self._page_of_copy(after, reverse)
+        else:
+            self.everything("")
+        return super().page(prefix, after, limit, reverse)
 
     @override
     def _copy_all(self) -> Mapping[Hashable, Item]:
@@ -184,8 +185,15 @@ class RemoteReadSet(ReadSet):
     def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
         if not self._needs_node:
             super()._confirm_range(keys, revision)
-        elif revision != self.revision or not self._is_at_rest():
+        elif not (self._is_at_rest() and (revision == self.revision or self._had_range(keys))):
             self._confirmed()
+
+    def _had_range(self, keys: KeyRange) -> bool:
+        """Ask the node whether a range was at `revision` as it has been read. That needs none of the other reads."""
+        if not is_storable(keys):
+            return False
+        answer = self._keyspace.ask(Find([], Expected([], self.revision, [(keys, *self.ranges[keys])])))
+        return answer.changed is None
 
     def _confirmed(self) -> Answer:
         """Have the node check the reads so far, and return its answer. Raises `Changed` if they are outdated."""

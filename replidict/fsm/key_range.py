@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+Value = TypeVar("Value")
 
 LAST = "\U0010ffff"
 
@@ -39,3 +41,20 @@ def prefix_end(prefix: str) -> str | None:
     """Return the first str that sorts after every str with this prefix, or None if there is no such str."""
     stem = prefix.rstrip(LAST)
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
+
+
+class ByPrefix(dict[str, Value]):
+    """A dict that finds the prefixes of a key, however many others it has. Only `add` may add a prefix."""
+
+    _lengths = frozenset[int]()
+
+    def add(self, prefix: str, value: Value) -> Value:
+        """Like `setdefault`."""
+        if len(prefix) not in self._lengths:
+            self._lengths |= {len(prefix)}
+        return self.setdefault(prefix, value)
+
+    def prefixes_of(self, key: Hashable) -> list[str]:
+        """Return the prefixes with which a key begins. A key that is not a str has only the empty one."""
+        text = key if isinstance(key, str) else ""
+        return [text[:length] for length in self._lengths if length <= len(text) and text[:length] in self]

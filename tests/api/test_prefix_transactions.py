@@ -234,3 +234,39 @@ def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
         stop.set()
         writer.join()
     assert d["total"] == 60_000 and "b/0" in d
+
+
+def test_listings_pages_and_counts_follow_the_own_writes(d, rng):
+    """Calls on nested sub-dicts alternate at random. Each gives what it would on a plain dict, also in its order."""
+
+    class Name(str):
+        __slots__ = ()
+
+    keys = [f"{first}/{second}/{third}" for first in "ab" for second in "ab" for third in "abc"]
+    for _ in range(30):
+        model = dict.fromkeys(rng.sample(keys, 6), 0)
+        d.clear()
+        d.update(model)
+        with d.transaction() as t:
+            for step in range(40):
+                key = rng.choice(keys)
+                prefix = key[: rng.choice([0, 2, 4])]
+                view = t.sub(prefix, type=rng.choice([None, int])) if prefix else t
+                part = [(key.removeprefix(prefix), value) for key, value in model.items() if key.startswith(prefix)]
+                match rng.randrange(10):
+                    case 0:
+                        assert list(view.items()) == part
+                    case 1 | 2:
+                        assert len(view) == len(part)
+                    case 3:
+                        after = key.removeprefix(prefix)
+                        assert view.scan(after=after, limit=2) == sorted(each for each in part if each[0] > after)[:2]
+                        assert view.scan(limit=2, reverse=True) == sorted(part, reverse=True)[:2]
+                    case 4 if part:
+                        assert view.popitem() == part[-1]
+                        del model[prefix + part[-1][0]]
+                    case 5 | 6:
+                        assert t.pop(rng.choice([str, Name])(key), None) == model.pop(key, None)
+                    case _:
+                        t[key] = model[key] = step
+        assert list(d.items()) == list(model.items())

@@ -227,7 +227,8 @@ def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch,
     with (
         standing_still(d),
         mock.patch.object(machine, "revision", machine.revision + 1),
-        mock.patch.dict(machine.items),pytest.raises(Changed)
+        mock.patch.dict(machine.items),
+        pytest.raises(Changed),
     ):
         reads._read(read)
 
