@@ -56,6 +56,7 @@ from replidict.calls.remote_read_set import Answers
 from replidict.calls.revert import Reverted
 from replidict.calls.usage import FEW_KEYS, prepare_usage
 from replidict.calls.value_codec import Typing
+from replidict.calls.writeback import Assignments
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.tokens import TokenRecord
@@ -720,8 +721,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             await self._catch_up(False, None, timeout)
             answers = Answers() if core.copy.prefixes is not None else None
             current = is_current(core.copy)  # whether the copy includes every write from before this call
+            assignments = Assignments() if writeback else None
             while True:
-                with Body(core, writeback, answers) as body:
+                with Body(core, writeback, answers, assignments=assignments) as body:
                     try:
                         returned = function(body.transaction, *args)
                         result = await returned if inspect.isawaitable(returned) else returned

@@ -60,6 +60,7 @@ from replidict.calls.operations import ANY_REVISION, PLAIN
 from replidict.calls.revert import Reverted
 from replidict.calls.usage import prepare_usage
 from replidict.calls.value_codec import Typing, needs_key
+from replidict.calls.writeback import Assignments
 from replidict.client.connected_runner import ConnectedRunner
 from replidict.errors import (
     LeaseLost,
@@ -1536,7 +1537,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             function: Called with a `Transaction` and `args`.
             args: Further arguments of `function`.
             attempts: The maximum number of attempts, or None for as many as the timeout allows.
-            writeback: Whether values that the function changes in place are stored, as for `transaction`.
+            writeback: Whether values that the function changes in place are stored, as for `transaction`. If a
+                run assigns an object and then changes it, later runs must not assign that object, or a part of it.
+                That raises `ReplidictError`, so assign a deep copy of an argument that you go on to change.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds for all attempts together, or None for the dict's timeout.
 
@@ -1572,8 +1575,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             core.await_confirmation(tries.seconds())
             current = is_current(core.copy)  # whether the copy includes all writes completed before this call
+            assignments = Assignments() if writeback else None
             while True:
-                with Body(core, writeback, seconds=core.seconds(timeout)) as body:
+                with Body(core, writeback, seconds=core.seconds(timeout), assignments=assignments) as body:
                     try:
                         result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")

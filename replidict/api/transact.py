@@ -21,6 +21,7 @@ from replidict.calls.arguments import warn_caller
 from replidict.calls.read_set import Changed
 from replidict.calls.remote_read_set import Answers, Unanswered
 from replidict.calls.turns import Turns
+from replidict.calls.writeback import Assignments
 from replidict.errors import TransactionConflict, brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key
@@ -53,6 +54,7 @@ class Body:
         writeback: bool | None,
         answers: Answers | None = None,
         seconds: float | None = None,
+        assignments: Assignments | None = None,
     ) -> None:
         """A read that needs the node waits for up to `seconds`. With `answers`, it ends the body instead."""
         keyspace = core.keyspace
@@ -61,7 +63,8 @@ class Body:
         elif seconds is not None and core.copy.prefixes is not None:
             keyspace = keyspace.asking_with(lambda query, _=None: core.keyspace.ask(query, seconds))
         self._answers = answers
-        self.state = TransactionState(core.copy, keyspace, core.codec, writeback)
+        self._assignments = assignments
+        self.state = TransactionState(core.copy, keyspace, core.codec, writeback, assignments)
         self.transaction: Transaction[Any, Any] = Transaction(self.state, keyspace, core.codec)
         self._reads = self.state.reads
         self.error: BaseException | None = None
@@ -156,6 +159,8 @@ class Body:
         if running_body.get() is self.state:  # otherwise the body is ending in another context
             running_body.set(self._outer)
             on_write.set(self._outer_notice)
+        if self._assignments is not None:
+            self._assignments.end_run()
         # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
         if self._bypassed and error is None and not (self._reads.has_read or self.state.has_writes):
             warn_caller(

@@ -35,7 +35,7 @@ from replidict.calls.queues import adopting
 from replidict.calls.read_set import ReadSet
 from replidict.calls.remote_read_set import RemoteReadSet
 from replidict.calls.value_codec import Typing, ValueCodec
-from replidict.calls.writeback import ValueSource, tracker_for
+from replidict.calls.writeback import Assignments, ValueSource, tracker_for
 from replidict.errors import EncodingError, ReplidictError, TooLarge, TransactionConflict, brief, raise_copy
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
@@ -338,7 +338,14 @@ class TransactionState:
     """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
     share it, so it works with full keys and without a type."""
 
-    def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec, writeback: bool | None = False) -> None:
+    def __init__(
+        self,
+        copy: DictCopy,
+        keyspace: Keyspace,
+        codec: ValueCodec,
+        writeback: bool | None = False,
+        assignments: Assignments | None = None,
+    ) -> None:
         """Raises the error that stopped the node, if it has stopped."""
         self.copy = copy
         self.keyspace = keyspace.whole
@@ -346,7 +353,7 @@ class TransactionState:
         is_full = copy.prefixes is None
         self.reads = ReadSet(self.keyspace, copy.history) if is_full else RemoteReadSet(copy, self.keyspace)
         self.writes = OwnWrites()
-        self.values = tracker_for(writeback, keyspace.warned, self.writes)
+        self.values = tracker_for(writeback, keyspace.warned, self.writes, assignments)
         """Keeps track of the mutable values that the body has read, or is None."""
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""

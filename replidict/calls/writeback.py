@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Hashable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, NamedTuple
@@ -19,13 +20,15 @@ from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, b
 USE_WRITEBACK = "To store such changes, give the transaction writeback=True"
 
 
-def tracker_for(writeback: bool | None, warned: Warned, writes: Mapping[Hashable, Any]) -> Writeback | Copies | None:
+def tracker_for(
+    writeback: bool | None, warned: Warned, writes: Mapping[Hashable, Any], assignments: Assignments | None
+) -> Writeback | Copies | None:
     """Return what keeps track of a body's values, if anything has to. Raises `ValueError` if `writeback` is invalid."""
     if writeback is None:
         return Copies(warned, writes) if warned.reads_to_check > 0 else None
     if not isinstance(writeback, bool):
         raise ValueError(f"writeback={brief(writeback)}: must be True or False")
-    return Writeback(writes) if writeback else None
+    return Writeback(writes, assignments) if writeback else None
 
 
 class ValueSource(NamedTuple):
@@ -51,6 +54,52 @@ class _Object:
     source: ValueSource
     value: Any
 
+    def has_changed(self) -> bool | None:
+        """Whether the value differs from `source.data`, or None if that can't be told."""
+        return self.source.codec.has_changed(self.source.data, self.value)
+
+
+class Assignments:
+    """The objects that the runs of one `transact` assign with `writeback=True`.
+
+    A read returns the assigned object itself, so a change through the transaction may reach an object of the caller's,
+    and outlast a run that is thrown away. A later run that builds on such a change must not be committed.
+    """
+
+    def __init__(self) -> None:
+        self._assigned: dict[int, _Object] = {}  # by id, as this run has first assigned them
+        self._changed: dict[int, _Object] = {}  # likewise, those that an earlier run went on to change
+        self._left: dict[int, _Object] = {}  # the same objects, as that run has left them
+        self._reused: list[_Object] = []
+
+    def add(self, source: ValueSource, value: Any) -> None:
+        """Note an assignment."""
+        if id(value) in self._assigned:
+            return
+        self._assigned[id(value)] = _Object(source, value)
+        self._left.pop(id(value), None)
+        earlier = self._changed.pop(id(value), None)
+        if earlier is not None and earlier.has_changed():  # otherwise the function has reset it
+            self._reused.append(earlier)
+
+    def end_run(self) -> None:
+        """Remember what this run has changed after assigning it."""
+        while self._assigned:
+            identity, each = self._assigned.popitem()
+            if each.has_changed():
+                self._changed[identity] = each
+                with suppress(Exception):  # the program's codec may raise anything
+                    data = each.source.codec.encode(each.value, each.source.key)
+                    self._left[identity] = _Object(each.source._replace(data=data), each.value)
+
+    def check(self) -> None:
+        """Raise `ReplidictError` if a changed object was assigned again. A further change shows that a part was."""
+        for each in chain(self._reused, filter(_Object.has_changed, self._left.values())):
+            raise ReplidictError(
+                f"this transaction's function ran again, and assigned to {brief(each.source.full_key)} an object that "
+                "its earlier run had changed. Assign a copy.deepcopy() of it instead. Nothing was written"
+            )
+
 
 class Writeback:
     """For `writeback=True`: keeps the objects of each key, and stores them at the end if they have changed.
@@ -59,8 +108,10 @@ class Writeback:
     stored, the others are outdated. Changing an outdated object is an error, because it would undo that change.
     """
 
-    def __init__(self, writes: Mapping[Hashable, Any]) -> None:
+    def __init__(self, writes: Mapping[Hashable, Any], assignments: Assignments | None) -> None:
+        """`assignments` is None if the body runs only once."""
         self._writes = writes
+        self._assignments = assignments
         self._objects: dict[Hashable, list[_Object]] = {}
 
     def read(self, source: ValueSource) -> Any:
@@ -84,6 +135,8 @@ class Writeback:
         self.deleted(source.full_key)
         if source.codec.converter is None or type(source.decode()) is type(value):
             self._keep(source, value)
+            if self._assignments is not None and type(value) not in IMMUTABLE:
+                self._assignments.add(source, value)
 
     def _keep(self, source: ValueSource, value: Any) -> None:
         if type(value) not in IMMUTABLE:
@@ -97,7 +150,9 @@ class Writeback:
         """The body has put a value into a queue or a stream. Later changes to it are not stored."""
 
     def finish(self) -> None:
-        """Store the objects that have changed, or may have. Raises `EncodingError` if one can't be stored."""
+        """Store the objects that have changed, or may have. Raises `ReplidictError` if one can't be stored."""
+        if self._assignments is not None:
+            self._assignments.check()
         for full_key in [*self._objects]:
             self._store_changes(full_key)
 
@@ -105,7 +160,7 @@ class Writeback:
         objects = self._objects[full_key]
         in_doubt = []
         for each in objects:
-            has_changed = each.source.codec.has_changed(each.source.data, each.value)
+            has_changed = each.has_changed()
             if has_changed is None:
                 in_doubt.append(each)
             elif has_changed and self._is_outdated(each):
@@ -176,7 +231,7 @@ class Copies:
             source = copy.source
             if source.data != _present_data(source, self._writes):  # a loop over `items` has read a replaced value
                 continue
-            if source.codec.has_changed(source.data, copy.value) and not _is_kept(copy):
+            if copy.has_changed() and not _is_kept(copy):
                 warn_caller(
                     f"this transaction has changed a copy of the value of {brief(source.key)}, so the change is lost. "
                     f"{USE_WRITEBACK}. If you mean to change only the copy, give it writeback=False",

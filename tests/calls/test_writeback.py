@@ -6,13 +6,15 @@ import asyncio
 import os
 import pickle
 import warnings
+from copy import deepcopy
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
 import pytest
 
 from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, alone
+from tests.support.concurrency import meanwhile
 from tests.support.internals import copy_of
 
 
@@ -190,6 +192,64 @@ def test_a_retry_begins_with_new_objects(d):
 
     d.transact(body, writeback=True)
     assert d.snapshot() == {"ann": {"balance": 40}, "takings": 110}
+
+
+def add_shipping(t, value):
+    t["order"] = value
+    t["order"]["prices"].append(5)
+
+
+def add_shipping_if_poor(t, order):
+    t["order"] = order
+    if not t["takings"]:
+        t["order"]["prices"].append(5)
+
+
+def reset_and_add_shipping(t, order):
+    order["prices"] = [100]
+    add_shipping(t, order)
+
+
+def run_twice(d, function, order):
+    def body(t):
+        function(t, order)
+        t["seen"] = t["takings"]
+        if not t["seen"]:
+            meanwhile(d.set, "takings", 1)
+
+    d.transact(body, writeback=True)
+
+
+@pytest.mark.parametrize("function", [add_shipping, add_shipping_if_poor, lambda t, order: add_shipping(t, {**order})])
+def test_a_retry_does_not_store_what_an_earlier_run_has_changed_in_an_argument(d, function):
+    """That also holds for a part of the argument in a new object."""
+    with pytest.raises(ReplidictError, match="'order' an object that its earlier run had changed"):
+        run_twice(d, function, {"prices": [100]})
+    assert "order" not in d
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda t, order: add_shipping(t, deepcopy(order)),
+        lambda t, order: add_shipping(t, {**order, "prices": [100]}),
+        lambda t, order: t.set("order", order.update(prices=[100, 5]) or order),
+        reset_and_add_shipping,
+    ],
+)
+def test_a_retry_may_assign_what_no_earlier_run_has_left_changed(d, function):
+    """It may share parts that stay as they are."""
+    run_twice(d, function, {"prices": [100], "tags": []})
+    assert d["order"] == {"prices": [100, 5], "tags": []}
+
+
+def test_a_coroutine_that_runs_again_for_an_answer_does_not_change_its_argument_twice(tmp_path):
+    """Its earlier run was ended in the middle."""
+    with alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d:
+        call = d.aio.transact(lambda t, order: (add_shipping(t, order), t.get("k")), {"prices": []}, writeback=True)
+        with pytest.raises(ReplidictError, match="earlier run had changed"):
+            asyncio.run(call)
+        assert "order" not in d
 
 
 def test_a_change_that_cant_be_stored_fails_the_transaction(d):
