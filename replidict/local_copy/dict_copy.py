@@ -145,6 +145,9 @@ class DictCopy(ABC):
     wall_clock: Callable[[], float] = staticmethod(lambda: time.time())
     """Returns the Unix time, for schedules. A simulated node has its own."""
 
+    uses_sqlite = False
+    """Whether forks have to wait for the copy's thread."""
+
     prefixes: tuple[str, ...] | None = None
     """The prefixes of the keys that this copy has, or None if it has the whole state. "" includes the keys that are not
     str, and only a process with a token has that. Until the copy is readable, the prefixes may still change (see

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from math import inf
 
 from typing_extensions import override
 
 from replidict.errors import AccessDenied, ClosedError, RemovedError, ReplidictError, StorageError
 from replidict.local_copy.dict_copy import DictCopy
+from replidict.runtime.fork_hooks import pause_for_fork, using_sqlite
 from replidict.runtime.gil import throttled_interval
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.long_work import on_long_work
@@ -133,7 +134,7 @@ class CopyThread(OwnThread):
     def _run_node(self) -> None:
         self.sample = sampler()
         on_long_work.set(self._copy.keep_alive)
-        with node_thread():
+        with node_thread(), using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext():
             try:
                 failure = self._step_until_it_ends()
             except BaseException as error:  # noqa: BLE001 -- including SystemExit, or the thread would end unnoticed
@@ -179,6 +180,7 @@ class CopyThread(OwnThread):
             self.turns += 1
             # Set this before checking for work, so that work that is queued after the check wakes this thread.
             waker.sleeping = True
+            pause_for_fork()
             due = copy.idle_until()
             poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
             if self._abandoned:

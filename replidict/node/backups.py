@@ -6,11 +6,10 @@ import datetime as dt
 import errno
 import os
 import random
-import sqlite3
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -34,7 +33,7 @@ from replidict.storage.archive.node_files import (
     node_ids,
     snapshots_of,
 )
-from replidict.storage.atomic_files import remove, sync_name
+from replidict.storage.atomic_files import connected, remove, sync_name
 from replidict.storage.backup import Backup, make_backup, not_made
 from replidict.storage.damage import FAILURES, is_damage
 from replidict.storage.disk_space import used_bytes
@@ -195,7 +194,7 @@ class Backups:
         on_own_disk = not self.files_lost and directory.stat().st_dev == self._directory.stat().st_dev
         synced = 0
         if on_own_disk:
-            with self.reading(), closing(sqlite3.connect(self._node.store.file.uri, uri=True)) as db:
+            with self.reading(), connected(self._node.store.file.uri) as db:
                 _check_room(self._free_bytes(directory), used_bytes(db))
 
         def look_up() -> None:

@@ -7,8 +7,7 @@ segments that an undo needs. A damaged database stops the node. A damaged file o
 from __future__ import annotations
 
 import hashlib
-import sqlite3
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -17,11 +16,13 @@ from replidict.node.backups import Backups
 from replidict.node.environment import Environment
 from replidict.node.local_history import LocalHistory
 from replidict.node.raft_node import RaftNode
+from replidict.runtime.fork_hooks import pause_for_fork
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import drop_cached
 from replidict.storage.archive.files import SegmentFile, SnapshotFile
 from replidict.storage.archive.node_files import check_file
 from replidict.storage.archive.places import Folder
+from replidict.storage.atomic_files import connected
 from replidict.storage.damage import is_unreadable
 from replidict.storage.database import check_inside, path_of, refusing
 from replidict.storage.lost_files import FilesLostError
@@ -74,13 +75,17 @@ class FileCheck:
     def _check_database(self) -> None:
         uri = self._node.store.file.uri
         try:
-            with self._backups.reading(), refusing(path_of(uri)), closing(sqlite3.connect(uri, uri=True)) as db:
-                db.set_progress_handler(lambda: self._backups.has_stopped, SQLITE_STEPS)
+            with self._backups.reading(), refusing(path_of(uri)), connected(uri) as db:
+                db.set_progress_handler(self._should_stop, SQLITE_STEPS)
                 db.execute("BEGIN")
                 check_inside(db, path_of(uri))
         except StorageError as error:
             if _blames_disk(error):
                 self._node.call(partial(self._stop_node, error))
+
+    def _should_stop(self) -> bool:
+        pause_for_fork()
+        return self._backups.has_stopped
 
     def _stop_node(self, error: StorageError) -> None:
         with suppress(FilesLostError):  # another file has taken the database's place, which the node reports itself

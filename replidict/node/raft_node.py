@@ -97,6 +97,7 @@ class RaftNode(DictCopy, EngineListener):
     engine: Engine
     cluster_clock: ClockKeeper
     feature_level: FeatureLevel
+    uses_sqlite = True
 
     def __init__(
         self, store: Store, settings: MemberSettings, environment: Environment, listener: NodeListener

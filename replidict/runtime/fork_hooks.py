@@ -12,6 +12,9 @@ Rules:
    forks between the two steps.
 4. uWSGI stops a worker with a signal. Whichever thread gets the signal then waits, in the signal handler, for all other
    threads. So the threads of this package block these signals.
+5. SQLite has global mutexes, which a thread may hold while it has released the GIL. A child that is forked just then
+   hangs in its own first use of SQLite. So a fork waits until this package's threads have paused, for `FORK_WAIT`
+   seconds at most.
 """
 
 from __future__ import annotations
@@ -22,10 +25,12 @@ import os
 import signal
 import sys
 import threading
+import time
 import warnings
 import weakref
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from types import BuiltinFunctionType
 from typing import Any, Protocol, TypeVar
 
 from replidict.errors import ReplidictError
@@ -74,6 +79,60 @@ def in_forked_child(function: Callable[[], object]) -> None:
     _functions.append(function)
 
 
+FORK_WAIT = 1.0
+"""How long a fork waits for the threads that use SQLite, in seconds (rule 5)."""
+
+_sqlite_users: dict[int, Callable[[], object]] = {}  # for each thread, the function that wakes it
+_paused: set[int] | None = None  # the threads that have paused for the current fork; None if there is no fork
+in_forked_child(_sqlite_users.clear)
+
+
+@contextmanager
+def using_sqlite(wake: Callable[[], object] = lambda: None) -> Iterator[None]:
+    """Make forks wait until the calling thread leaves this block or calls `pause_for_fork` (rule 5). If the thread
+    sleeps in the block, `wake` must wake it."""
+    ident = threading.get_ident()
+    is_nested = ident in _sqlite_users
+    _sqlite_users.setdefault(ident, wake)
+    try:
+        pause_for_fork()
+        yield
+    finally:
+        if not is_nested:
+            _sqlite_users.pop(ident, None)
+
+
+def pause_for_fork() -> None:
+    """If another thread is about to fork, wait until it has. SQLite's progress handlers may call this, too."""
+    paused = _paused
+    if paused is not None and threading.get_ident() not in paused:
+        paused.add(threading.get_ident())
+        _wait_until(lambda: _paused is not paused, 2 * FORK_WAIT)
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
+    """Poll instead of using a lock, because a signal handler may fork."""
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.0002)
+
+
+def _before_fork() -> None:
+    global _paused
+    _no_fork.acquire()
+    if isinstance(_start_new_thread, BuiltinFunctionType):  # a greenlet can't fork while another one is in SQLite
+        paused = _paused = {threading.get_ident()}
+        for wake in _sqlite_users.copy().values():
+            wake()
+        _wait_until(lambda: paused.issuperset(_sqlite_users.copy()), FORK_WAIT)
+
+
+def _after_fork_in_parent() -> None:
+    global _paused
+    _paused = None
+    _no_fork.release()
+
+
 _at_end: list[Callable[[], object]] = []
 _ending: dict[str, threading.Thread] = {}
 """The thread that will call the functions in `_at_end`. `setdefault` makes sure that there is only one."""
@@ -113,11 +172,12 @@ def _end_after_threads() -> None:
 
 
 def _forked() -> None:
-    global _pid, _no_fork
+    global _pid, _no_fork, _paused
     if _pid == os.getpid():
         return  # Python's hook and uWSGI's can both call this
     _pid = os.getpid()
     _no_fork = threading.RLock()
+    _paused = None
     for opened in list(_own):
         with suppress(OSError):  # the program may have closed the descriptor already
             opened.close()
@@ -184,8 +244,6 @@ def _hook_uwsgi(uwsgi: Any) -> None:
 
 
 if sys.platform != "win32":  # Windows has no fork
-    os.register_at_fork(
-        before=lambda: _no_fork.acquire(), after_in_parent=lambda: _no_fork.release(), after_in_child=_forked
-    )
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_forked)
 if "uwsgi" in sys.modules:
     _hook_uwsgi(sys.modules["uwsgi"])

@@ -7,13 +7,15 @@ import os
 import secrets
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from replidict.errors import StorageError
+from replidict.runtime.fork_hooks import using_sqlite
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
 from replidict.runtime.paths import expand_home
+from replidict.runtime.threads import in_own_thread
 from replidict.storage.damage import file_advice, is_unreadable
 
 logger = Logger(__name__)
@@ -120,11 +122,19 @@ def make_private(path: Path) -> None:
 
 
 @contextmanager
+def connected(uri: str) -> Iterator[sqlite3.Connection]:
+    """Connect to a database in autocommit mode. In this package's threads, forks wait for the block, so long work must
+    call `pause_for_fork`."""
+    forks_waiting = using_sqlite() if in_own_thread() else nullcontext()
+    with forks_waiting, closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
+        yield db
+
+
+@contextmanager
 def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     """Create an empty database with `make_private`, and connect to it. SQLite writes no journal and syncs nothing, so
     nobody may read the file before it is complete."""
     make_private(path)
-    # Without `uri=True`, some builds of SQLite can't attach another file by its URI.
-    with closing(sqlite3.connect(sqlite_uri(path), uri=True, isolation_level=None)) as db:
+    with connected(sqlite_uri(path)) as db:  # given a plain path, some builds of SQLite can't attach a file by its URI
         db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         yield db

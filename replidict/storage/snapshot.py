@@ -8,7 +8,7 @@ import sqlite3
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,10 +23,11 @@ from replidict.fsm.loaded_state import LoadedState, ReplacedState
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import Series
 from replidict.fsm.size.quotas import QUOTA_ROW, accounts_in
+from replidict.runtime.fork_hooks import pause_for_fork
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.progress import Progress, no_progress, reported, share_of
 from replidict.storage import atomic_files, disk_space, schema
-from replidict.storage.atomic_files import remove
+from replidict.storage.atomic_files import connected, remove
 from replidict.storage.damage import FAILURES, damaged, is_damage
 from replidict.storage.database import path_of
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite
@@ -122,7 +123,7 @@ def check_source(uri: str) -> None:
     """Raise `StorageError` if a node's file is damaged. This is called when a snapshot of the file has turned out to be
     damaged."""
     try:
-        with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
+        with connected(uri) as db:
             db.execute("BEGIN")
             check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
     except (Damage, *FAILURES) as error:
@@ -174,6 +175,7 @@ def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator
     raised: list[BaseException] = []
 
     def handler() -> bool:
+        pause_for_fork()
         try:
             look_up()
         except BaseException as error:  # noqa: BLE001 -- raised below
@@ -214,7 +216,7 @@ def _read(
     """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
         uri = immutable_uri(path)
-        with path.open("rb") as file, closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
+        with path.open("rb") as file, connected(uri) as db:
             number = format_of(db)
             with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
                 metadata = _check_form(db, path, number)
@@ -266,6 +268,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
             hashes += digest.hash_keys([row])
         if keys % CHECK_ROWS == 0:
             look_up()
+            pause_for_fork()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
     system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db, journal)]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import sqlite3
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,12 +16,17 @@ from unittest.mock import Mock, call
 
 import pytest
 
+from replidict import ReplicatedDict
 from replidict.runtime import fork_hooks
 from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.threads import CallInThread, Latch
+from replidict.storage import snapshot
+from replidict.storage.atomic_files import connected
 from replidict.storage.directory import Directory
 from replidict.transport import sockets as transport_sockets
 from replidict.transport import unix
-from tests.support.clusters import free_addresses
+from tests.support.clusters import free_addresses, standing_still
+from tests.support.internals import copy_of
 
 
 @contextmanager
@@ -122,6 +129,66 @@ def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
     except BaseException as error:  # noqa: BLE001 -- the child must end here
         os._exit(0 if isinstance(error, SystemExit) else 1)
     assert os.waitpid(pid, 0)[1] == 0
+
+
+@pytest.mark.parametrize("thread", ["node", "helper"])
+def test_a_fork_waits_until_a_thread_has_left_sqlite(
+    d: ReplicatedDict, thread: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the child could inherit one of SQLite's global mutexes locked, and hang in its own queries."""
+    monkeypatch.setattr(fork_hooks, "FORK_WAIT", 60.0)
+    entered = Latch()
+    left = Latch()
+
+    def query(db: sqlite3.Connection) -> None:
+        db.create_function("work", 0, lambda: (entered.set(), time.sleep(0.2))[1])
+        db.execute("SELECT work()").fetchall()
+        left.set()
+
+    def connect_and_query() -> None:
+        with connected("file::memory:") as db:
+            query(db)
+
+    node = copy_of(d)
+    work = (
+        node.call(lambda: query(node.store.file.db)) if thread == "node" else CallInThread(connect_and_query, "helper")
+    )
+    assert entered.wait(60)
+    if not (pid := os.fork()):
+        os._exit(not left.is_set)
+    assert os.waitpid(pid, 0)[1] == 0
+    work.result(60)
+    d["after the fork"] = 1
+
+
+def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fork waits neither for the end of a snapshot, nor until its time is up."""
+    monkeypatch.setattr(fork_hooks, "FORK_WAIT", 3600.0)
+    begun = Latch()
+    forked = Latch()
+
+    def look_up() -> None:
+        begun.set()
+        if forked.is_set:
+            raise InterruptedError
+
+    def count_for_ever() -> None:
+        with connected("file::memory:") as db, snapshot._looking_up(db, look_up, 1000):
+            db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+
+    counting = CallInThread(count_for_ever, "helper")
+    assert begun.wait(60)
+    with child():
+        forked.set()
+    assert isinstance(counting.exception(60), InterruptedError)
+
+
+def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its disk may hang, or it may be waiting for the thread that forks."""
+    monkeypatch.setattr(fork_hooks, "FORK_WAIT", 0.01)
+    with standing_still(d), child():
+        assert "k" not in d
+    d["k"] = 1
 
 
 def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:

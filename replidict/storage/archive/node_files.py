@@ -13,10 +13,8 @@ from __future__ import annotations
 import mmap
 import os
 import re
-import sqlite3
 import struct
 from collections.abc import Collection
-from contextlib import closing
 from pathlib import Path
 
 from replidict.errors import StorageError
@@ -25,7 +23,7 @@ from replidict.storage import schema, snapshot
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, format_time, listing, parse_time, read_segment
 from replidict.storage.archive.places import Folder
 from replidict.storage.archive.urls import without_credentials
-from replidict.storage.atomic_files import private
+from replidict.storage.atomic_files import connected, private
 from replidict.storage.damage import FAILURES, is_io_error
 from replidict.storage.write_ahead_log import immutable_uri
 
@@ -84,7 +82,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
-                with closing(sqlite3.connect(immutable_uri(path), uri=True)) as db:
+                with connected(immutable_uri(path)) as db:
                     metadata = schema.read_metadata(schema.metadata_rows(db))
                 index = metadata["applied"].index
                 node_id = metadata["origin"].node_id
