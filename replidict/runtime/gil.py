@@ -8,6 +8,8 @@ import time
 HAS_GIL: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
 """False on the free-threaded build (Python 3.14t), where threads run in parallel."""
 
+_next_yield = 0.0
+
 
 def pause() -> None:
     """Let other threads run."""
@@ -16,9 +18,19 @@ def pause() -> None:
 
 def yield_gil() -> None:
     """Briefly release the GIL. Otherwise, other threads would wait a full switch interval to acquire it, and each write
-    has to acquire it several times."""
-    if HAS_GIL:
+    has to acquire it several times.
+
+    A thread that computes takes the GIL for a whole interval, though. After such a wait, the caller gets a turn of the
+    same length, during which this function does nothing.
+    """
+    global _next_yield
+    if HAS_GIL and time.perf_counter() >= _next_yield:
+        before = time.process_time()  # unlike the clock, this leaves out waits for a core of a loaded machine
         pause()
+        used_by_others = time.process_time() - before
+        interval = sys.getswitchinterval()
+        if used_by_others >= 0.8 * interval:
+            _next_yield = time.perf_counter() + interval
 
 
 def throttled_interval(interval: float, took: float) -> float:
