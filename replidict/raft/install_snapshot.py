@@ -175,11 +175,15 @@ class InstallSnapshot:
             self._drop_current()
 
     def _tick_incoming(self) -> None:
-        """Follower: install a snapshot whose check has ended. If receiving one has failed, ask again after a pause."""
+        """Follower: install a snapshot whose check has ended, and drop a partial one that the log has overtaken. If
+        receiving one has failed, ask again after a pause."""
         incoming = self._incoming
         if incoming is not None and incoming.is_checked:
             self._incoming = None
             self._install(incoming)
+        elif incoming is not None and incoming.is_needless_at(self._state.last_applied):
+            self.forget_incoming()
+            remove(incoming.path)
         if self._postponed is not None and self._state.clock() >= self._retry_at:
             peer, message = self._postponed
             self._postponed = None
@@ -538,6 +542,10 @@ class _Incoming:
     def is_checked(self) -> bool:
         """Whether the file is complete and its check has ended, whatever the result."""
         return self.checking is not None and self.checking.done()
+
+    def is_needless_at(self, last_applied: int) -> bool:
+        """Whether the file is incomplete, and has nothing new for a node that has applied this entry."""
+        return self.checking is None and self.message.last_index <= last_applied
 
     def take(self, data: bytes) -> None:
         """Append a piece to the file."""

@@ -21,7 +21,15 @@ import pytest
 from replidict.errors import ReplidictError, StorageError
 from replidict.fsm.commands import NO_OP
 from replidict.fsm.values.codec import DEFAULT_CODEC
-from replidict.messages.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
+from replidict.messages.peer_messages import (
+    AppendEntries,
+    AppendReply,
+    Entry,
+    LinksAre,
+    ReadIndexRequest,
+    SnapshotPiece,
+    SnapshotReply,
+)
 from replidict.node.assembly import NodeParts
 from replidict.node.environment import Environment, MemberSettings
 from replidict.options import Options
@@ -55,7 +63,7 @@ class Follower:
 
         class Transport(NoTransport):
             def post(self, address: str, message: Any) -> bool:
-                if isinstance(message, LinksAre):  # Raft doesn't use these reports
+                if isinstance(message, LinksAre | ReadIndexRequest):  # these promise nothing about the disk
                     return True
                 outer.sent.append(message)
                 assert not outer.engine.store.pending, f"{message} tells of what is not on disk"
@@ -213,6 +221,21 @@ def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> 
         one.receive(source.pieces()[0])
         assert one.get(source.pieces(1)).installed
         assert one.content == source.contents[1]
+
+
+def test_a_half_received_snapshot_is_dropped_once_the_log_covers_it(source: Source, tmp_path: Path) -> None:
+    """That happens if the next leader still has the entries which the snapshot was to replace."""
+    last = source.made[0].index
+    entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
+    with follower(tmp_path / "f") as one:
+        one.receive(source.pieces()[0])
+        one.receive(AppendEntries(1, 0, 0, last - 1, entries))
+        one.node.step()
+        assert one.engine.snapshots.under_way
+        one.receive(AppendEntries(1, last, 1, last, []))
+        one.node.step()
+        assert not one.engine.snapshots.under_way
+        assert not (tmp_path / "f" / "incoming.snapshot").exists()
 
 
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
