@@ -44,6 +44,7 @@ from tests.simulator.mutants import (
     quotas,
     repairs,
     slow_links,
+    stale_knowledge,
     state,
     watches,
 )
@@ -70,6 +71,7 @@ __all__ = [
     "quotas",
     "repairs",
     "slow_links",
+    "stale_knowledge",
     "state",
     "watches",
     "without",
