@@ -25,7 +25,6 @@ from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
 from replidict.contrib.opened import in_use
-from replidict.runtime.nonblocking import NO_SIGPIPE
 
 TURN = 0.005
 """For how many seconds messages are delivered before the event loop gets its turn again."""
@@ -101,7 +100,7 @@ class ReplidictTransport(virtual.Transport):
             self._woken.set()
             if (sockets := self._sockets) is not None:
                 with suppress(OSError):  # it is full, or has just been closed
-                    sockets[1].send(b"!", NO_SIGPIPE)
+                    sockets[1].send(b"!")
 
     def interrupt(self) -> None:
         """Make the consumer's loop take a turn, even if there is no message."""
@@ -165,7 +164,7 @@ class ReplidictTransport(virtual.Transport):
         self._sockets = sockets
         loop.add_reader(sockets[0].fileno(), self._on_wake, sockets[0])
         loop.on_tick.add(self._step)
-        sockets[1].send(b"!", NO_SIGPIPE)
+        sockets[1].send(b"!")
 
     @override
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
@@ -176,7 +175,7 @@ class ReplidictTransport(virtual.Transport):
             loop.on_tick.discard(self._step)
             if sockets[0].fileno() in loop.readers:  # a closed loop would open a new poller
                 loop.remove(sockets[0].fileno())
-            for each in sockets:
+            for each in reversed(sockets):  # the writing end first, or `wake` could cause SIGPIPE
                 each.close()
 
     def _on_wake(self, readable: socket.socket) -> None:
