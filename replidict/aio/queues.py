@@ -15,16 +15,19 @@ from replidict.aio.schedules import Schedule
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
 from replidict.aio.workers import Worker
-from replidict.api.core import HasCore, V
+from replidict.api.core import DictCore, HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.scheduling.due_times import DueTimes, Zone
-from replidict.api.streams import BaseStream, Entry, RemoteEntryReader, after_of, entry_reader
+from replidict.api.streams import BaseStream, Entry, EntryReader, RemoteEntryReader, after_of, entry_reader
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.api.workers import GRACE, BeforeDone
+from replidict.calls.answers import asking
 from replidict.fsm import commands as cmd
 from replidict.local_copy.leases import do_nothing
 from replidict.local_copy.waiting import Steps, Waiter
+from replidict.local_copy.watch_history import Cursor, Interest
+from replidict.messages.queries import ReadEntries
 from replidict.options import Seconds
 
 
@@ -75,6 +78,9 @@ class Stream(BaseStream[V]):
         With `copy=` or a token, use the follower at once in `async with` or `async for`, which wait for the node.
         Otherwise, so that it misses nothing, it may also yield entries from about a second before the call.
 
+        The same goes for a dict whose copy is not ready yet, where it may yield all entries since the dict was opened.
+        The follower's first `await` then waits for the copy, for up to the dict's timeout.
+
         Example:
             >>> audit = a.stream("audit/")
             >>> await audit.append("created")
@@ -88,6 +94,17 @@ class Stream(BaseStream[V]):
         return Following(self, self._prefix, after_of(after))
 
 
+class _Placeholder(EntryReader[V]):
+    """Stands in for a follower's reader until the copy can be read. It can only be closed."""
+
+    @override
+    def _begin(self, after: int | None) -> None:
+        self.position = after or 0
+        history = self._copy.history
+        self.cursor = Cursor(history, Interest(prefix=self.prefix), self._wake, history.newest)
+        self._copy.call(do_nothing)  # an attached process connects at its first call
+
+
 class Following(WaitingIterator[Entry[V]], Generic[V]):
     """An asynchronous iterator over the entries of a stream, as returned by `Stream.follow`.
 
@@ -98,10 +115,15 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
     def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
         super().__init__(d._driver)
-        self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
+        self._prefix = prefix
+        self._after = after
+        if self._copy.is_readable:
+            self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
+        else:
+            self._reader = _Placeholder(d._core, prefix, after, self._waiter.wake)
         self._is_new = after is None
         self._is_entered = False
-        if isinstance(self._reader, RemoteEntryReader):
+        if isinstance(self._reader, RemoteEntryReader | _Placeholder):
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
 
     @override
@@ -117,10 +139,27 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
     @override
     async def _start(self) -> None:
         """Begin at the node's newest entry, unless the program may have caused entries since it called `follow`."""
-        is_new = self._is_new
+        is_from_now = self._is_new and self._is_entered
         self._is_new = False
-        if is_new and self._is_entered and isinstance(self._reader, RemoteEntryReader):
+        if isinstance(self._reader, _Placeholder):
+            await self._waiter.run(self._replace_placeholder(is_from_now))
+        if is_from_now and isinstance(self._reader, RemoteEntryReader):
             await self._waiter.run(self._reader.start_now())
+
+    def _replace_placeholder(self, is_from_now: bool) -> Steps[None]:
+        placeholder = self._reader
+        core = self._core
+        if not isinstance(core, DictCore):  # the follower is closed
+            return
+        after = self._after
+        yield from self._waiter.until_readable(core.timeout)
+        if after is None and not is_from_now:
+            query = ReadEntries(self._prefix, since=self._copy.first_revision)
+            after = (yield from asking(self._waiter, query, core.timeout)).position
+        self._reader = entry_reader(core, self._prefix, after, self._waiter.wake)
+        if placeholder.cursor.closed:  # meanwhile, perhaps by another thread
+            self.close()
+        placeholder.close()
 
     async def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""

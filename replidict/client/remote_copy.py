@@ -269,6 +269,8 @@ class RemoteCopy(DictCopy):
             case msg.Entries(first, commands):
                 self._apply(first, commands)
             case msg.NodeStatus():
+                if self.link.last_status is None:
+                    self.first_revision = message.status.revision
                 self.link.on_status(message)
                 self.proposals.out_of_memory = message.out_of_memory
                 self.proposals.largest_write = message.largest_write

@@ -132,6 +132,9 @@ def blame_link_to_leader(node: str, leader: str, behind: float, options: Options
 class DictCopy(ABC):
     """The base class of all copies of the dict. Each copy is run by one thread."""
 
+    first_revision = 0
+    """The node's revision when it was opened, or when it first reported to this process."""
+
     cluster_clock: ClusterTime
     feature_level: Level
 

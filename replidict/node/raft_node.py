@@ -341,6 +341,7 @@ class RaftNode(DictCopy, EngineListener):
         self._catch_up_if_only_voter()
         self.history.follow()  # lets watchers see the changes that were just applied
         self.statistics.begin_at(self.machine.revision)  # those changes don't count as new writes
+        self.first_revision = self.machine.revision
         self._judge_recovered_copy()
         self._update_member_file()
 

@@ -9,7 +9,7 @@ import pytest
 
 from replidict import ReplicatedDict, aio
 from tests.support.aio import in_a_loop, never_blocks_a_loop
-from tests.support.clusters import alone
+from tests.support.clusters import QUICK, alone, free_addresses
 from tests.support.internals import copy_of
 
 
@@ -25,7 +25,15 @@ async def first_change(a):
         assert (await watch.next()).revision == revision
 
 
+async def first_entry(a):
+    stream = a.stream("s/")
+    entries = stream.follow()
+    number = await stream.append("new")
+    assert await entries.next() == (number, "new")
+
+
 CALLS = {
+    "follow": first_entry,
     "transaction": lambda a: enter(a.transaction()),
     "transact": lambda a: a.transact(lambda t: t.get("k")),
     "get": lambda a: a.get("k"),
@@ -56,6 +64,28 @@ async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call, copy):
         assert not copy_of(d).is_readable
         never_blocks_a_loop(d, monkeypatch)
         await CALLS[call](d.aio)
+
+
+@in_a_loop
+async def test_following_a_stream_does_not_wait_for_a_leader(tmp_path, monkeypatch):
+    """A restarted member's copy is not ready without a leader. Its followers miss no entry, and can be closed."""
+    peers = free_addresses(2)
+
+    def member(number):
+        return ReplicatedDict(tmp_path / str(number), address=peers[number], peers=peers, options=QUICK, timeout=60)
+
+    with member(0) as d, member(1):
+        d.stream("s/").append("old")
+    with member(0) as d:
+        never_blocks_a_loop(d, monkeypatch)
+        stream = d.aio.stream("s/")
+        new, every, closed = stream.follow(), stream.follow(after=0), stream.follow()
+        closed.close()
+        assert [entry async for entry in closed] == []
+        with member(1) as other:
+            other.stream("s/").append("new")
+            assert await new.next(60) == (2, "new")
+            assert await every.next(60) == (1, "old")
 
 
 @in_a_loop
