@@ -5,6 +5,11 @@ from __future__ import annotations
 import copyreg
 import re
 import reprlib
+import signal
+import sys
+from contextlib import suppress
+from itertools import pairwise
+from types import FrameType
 from typing import Any, Final, NoReturn
 
 from typing_extensions import override
@@ -375,6 +380,62 @@ def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:
 def raise_copy(error: ReplidictError) -> NoReturn:
     """Raise a copy of an error, so that each thread that raises it gets its own traceback."""
     raise type(error)(*error.args) from error
+
+
+# -- exceptions of signal handlers ------------------------------------------------------------------------------------
+#
+# A signal handler may raise an exception in the middle of any call, as Celery's soft time limit does. It may have any
+# class, so only its traceback tells it from the error of a codec or a socket. Code that runs in a caller's thread uses
+# these functions before it drops or wraps an exception.
+
+
+def from_signal(error: BaseException | None) -> BaseException | None:
+    """Return the exception that a signal handler has raised, if that is `error` or one of its causes."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        frames = []
+        trace = error.__traceback__
+        while trace is not None:
+            frames.append(trace.tb_frame)
+            trace = trace.tb_next
+        if any(_is_handler(frame, caller) for caller, frame in pairwise(frames)):
+            return error
+        error = error.__cause__
+    return None
+
+
+def _is_handler(frame: FrameType, caller: FrameType) -> bool:
+    """A handler is recognized by its argument, the frame that it has interrupted. It may no longer be installed."""
+    code = frame.f_code
+    variables = frame.f_locals
+    names = code.co_varnames[: code.co_argcount + bool(code.co_flags & _CO_VARARGS)]
+    if any(name not in variables for name in names):  # it has deleted its unused arguments
+        return any(getattr(signal.getsignal(each), "__code__", None) is code for each in signal.valid_signals())
+    arguments = [variables[name] for name in names]
+    if code.co_flags & _CO_VARARGS and type(arguments[-1]) is tuple:
+        arguments += arguments.pop()
+    return any(each is caller for each in arguments)
+
+
+_CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import
+
+
+def reraise_signal() -> None:
+    """If the exception that is being handled comes from a signal handler, raise what the handler has raised."""
+    if (error := from_signal(sys.exception())) is not None:
+        raise error
+
+
+class ignoring(suppress):
+    """Like `contextlib.suppress`, but the exception of a signal handler passes."""
+
+    @override
+    def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:
+        if not super().__exit__(kind, error, trace):
+            return False
+        reraise_signal()
+        return True
 
 
 # -- short repr -------------------------------------------------------------------------------------------------------

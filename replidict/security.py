@@ -42,7 +42,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
-from replidict.errors import NoCredentials, ReplidictError, SecurityError, brief
+from replidict.errors import NoCredentials, ReplidictError, SecurityError, brief, reraise_signal
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import Token, parse_token
@@ -265,6 +265,7 @@ def _token_from(function: Callable[[], str]) -> Token:
     except UnicodeDecodeError as error:  # `Path.read_text` has found UTF-16
         text = token_text(error.object)
     except Exception as error:
+        reraise_signal()
         raise SecurityError(f"the function given as token= has failed: {type(error).__name__}: {error}") from error
     return _token_in(text)
 

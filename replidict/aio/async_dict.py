@@ -57,7 +57,7 @@ from replidict.calls.revert import Reverted
 from replidict.calls.usage import FEW_KEYS, prepare_usage
 from replidict.calls.value_codec import Typing
 from replidict.calls.writeback import Assignments
-from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
+from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy, reraise_signal
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.local_copy.calls import is_current
@@ -729,6 +729,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         result = await returned if inspect.isawaitable(returned) else returned
                         body.state.finish_body()
                     except Exception:
+                        reraise_signal()
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
                         raise

@@ -53,6 +53,10 @@ class Edit:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """Release the lock. Idempotent. A thread calls this again after the `with` statement, like `Body.leave`."""
         self._thread = None
         if self._held is not None:
             withdraw(self._held)

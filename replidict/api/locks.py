@@ -20,6 +20,7 @@ from replidict.errors import (
     StorageError,
     brief,
     counted,
+    reraise_signal,
     waits_for_itself,
 )
 from replidict.fsm.locks import EXCLUSIVE
@@ -437,6 +438,7 @@ class BlockingLock(BaseLock):
         try:
             self._core.run(self._release, 1)
         except (ReplidictError, RuntimeError):
+            reraise_signal()
             if kind is None:
                 raise
 

@@ -32,6 +32,7 @@ from replidict.errors import (
     OutcomeUnknown,
     ReplidictError,
     brief,
+    from_signal,
 )
 from replidict.fsm import commands as cmd
 from replidict.fsm.queues import ERROR_MAX, JobState, key_of
@@ -218,11 +219,11 @@ class BaseJob(Unpicklable, Generic[V]):
         try:
             rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
             self._request.plan(Ending(GIVEN_BACK, text, rest_ms))
-        except Exception:
+        except BaseException as error:
+            if not isinstance(error, Exception) or from_signal(error):
+                withdraw(self._held)
+                raise
             logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)
-        except BaseException:
-            withdraw(self._held)
-            raise
 
     def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
         """Give the job back after its `with` block has raised an error. Waits for the cluster, so that the caller's

@@ -72,6 +72,7 @@ from replidict.errors import (
     brief,
     noun_for,
     raise_copy,
+    reraise_signal,
 )
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.outcomes import Item
@@ -505,8 +506,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             raise KeyError(key)
         try:
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
-        except Exception:  # noqa: BLE001 -- the next line tries again
+        except (LookupError, RecursionError):  # `needs_key` raises the first, which must be cheap
             pass
+        except Exception:  # noqa: BLE001 -- `_decode_slowly` tries again
+            reraise_signal()
         # A subclass expects its own `set`. After an unconfirmed read, `set` makes a stricter check.
         if (
             self._warned.reads_to_check > 0
@@ -583,8 +586,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             return default
         try:
             return self._decode_quickly(item.value)
-        except Exception:  # noqa: BLE001 -- the next line tries again
+        except (LookupError, RecursionError):  # `needs_key` raises the first, which must be cheap
             pass
+        except Exception:  # noqa: BLE001 -- `_decode_slowly` tries again
+            reraise_signal()
         return self._decode_slowly(key, item.value)
 
     def get_many(self, keys: Iterable[K], *, linearizable: bool = False, timeout: Seconds | None = None) -> dict[K, V]:
@@ -1122,9 +1127,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ['tea']
         """
         core = self._core
-        with Edit(core, key, core.seconds(timeout)) as edit:
-            yield core.run(edit.begin, default)
-            core.run(edit.store)
+        edit = Edit(core, key, core.seconds(timeout))
+        try:
+            with edit:
+                yield core.run(edit.begin, default)
+                core.run(edit.store)
+        finally:
+            edit.end()
 
     def increment(
         self,
@@ -1505,9 +1514,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
         core.await_confirmation(seconds)
-        with Body(core, writeback, seconds=seconds) as body:
-            yield body.transaction
-            body.state.finish_body()
+        body = Body(core, writeback, seconds=seconds)
+        try:
+            with body:
+                yield body.transaction
+                body.state.finish_body()
+        finally:
+            body.leave()
         core.run(body.commit_once, seconds, token)
 
     def transact(
@@ -1527,8 +1540,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         The function may run several times, so it should have no side effects except on `t`. Its writes are applied
         once. If the function raises an error, `transact` raises the same error, unless the function had read stale
-        data. In that case, the function runs again. A read-only function is guaranteed to have seen every write that
-        completed on any node before this call.
+        data. In that case, the function runs again, unless a signal handler has raised the error, as a time limit
+        does. A read-only function is guaranteed to have seen every write that completed on any node before this call.
 
         A function that reads a key through `t` and then writes it through the dict conflicts with itself. That gives a
         warning, and each further run may repeat the write.
@@ -1577,12 +1590,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             current = is_current(core.copy)  # whether the copy includes all writes completed before this call
             assignments = Assignments() if writeback else None
             while True:
-                with Body(core, writeback, seconds=core.seconds(timeout), assignments=assignments) as body:
+                body = Body(core, writeback, seconds=core.seconds(timeout), assignments=assignments)
+                with tries.note(body):
                     try:
                         result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")
                         body.state.finish_body()
                     except Exception:
+                        reraise_signal()
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
                         raise

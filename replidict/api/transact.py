@@ -22,7 +22,7 @@ from replidict.calls.read_set import Changed
 from replidict.calls.remote_read_set import Answers, Unanswered
 from replidict.calls.turns import Turns
 from replidict.calls.writeback import Assignments
-from replidict.errors import TransactionConflict, brief
+from replidict.errors import TransactionConflict, brief, from_signal
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.codec import decode_key
 from replidict.local_copy.calls import NOTHING, Prepared, rounded
@@ -155,10 +155,15 @@ class Body:
                 raise self.own_conflict(error.keys) from None
             raise
 
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if running_body.get() is self.state:  # otherwise the body is ending in another context
-            running_body.set(self._outer)
+    def leave(self) -> None:
+        """Note that the caller is no longer in this body. A thread calls this again after the `with` statement, because
+        the exception of a signal handler may cut `__enter__` or `__exit__` short."""
+        if running_body.get() is self.state:  # otherwise the body has been left, or is ending in another context
             on_write.set(self._outer_notice)
+            running_body.set(self._outer)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self.leave()
         if self._assignments is not None:
             self._assignments.end_run()
         # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
@@ -174,7 +179,9 @@ class Body:
         if self._answers is not None and self._answers.missing is not None:
             self.state.end()  # the body may have caught `Unanswered`
             return isinstance(error, Unanswered | Exception | BaseExceptionGroup)
-        if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.explains_error())):
+        if error is None or from_signal(error):
+            return False
+        if not (_is_changed(error) or (isinstance(error, Exception) and self._reads.explains_error())):
             return False
         self.error = error
         return True
@@ -201,6 +208,7 @@ class Attempts:
     """
 
     _turns: Turns | None = None  # created when it is first needed, which most calls never do
+    _body: Body | None = None
     _takes_turns = True
     _slipped_runs = 0
 
@@ -222,7 +230,14 @@ class Attempts:
     def __enter__(self) -> Self:
         return self
 
+    def note(self, body: Body) -> Body:
+        """Return the body, which is left at the end of the call at the latest (see `Body.leave`)."""
+        self._body = body
+        return body
+
     def __exit__(self, *exception: object) -> None:
+        if self._body is not None:
+            self._body.leave()
         if self._turns is not None:
             self._turns.leave()
 

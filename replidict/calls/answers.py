@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from replidict.calls.entries import counts_of, entries_of, jobs_of, last_of, length_of
-from replidict.errors import NotCommitted, ReadTimeout
+from replidict.errors import NotCommitted, ReadTimeout, reraise_signal
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import JobRecord, key_of
@@ -117,7 +117,7 @@ def last_item(machine: StateMachine, prefix: str) -> Item | None:
         except RecursionError:
             raise
         except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
-            pass
+            reraise_signal()
 
 
 def _holders(copy: DictCopy, query: q.Holders) -> Answer:

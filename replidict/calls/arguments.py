@@ -17,7 +17,7 @@ from pathlib import Path
 from types import CoroutineType, FrameType, GeneratorType
 from typing import Any, ParamSpec
 
-from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief
+from replidict.errors import EncodingError, SecurityError, TooLarge, ValueTooLarge, brief, reraise_signal
 from replidict.fsm.access.rights import outermost
 from replidict.fsm.access.work import weight_of
 from replidict.fsm.values.codec import (
@@ -397,6 +397,7 @@ def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], enc
         try:
             encoded = encode(pair[1])
         except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
+            reraise_signal()
             continue
         if without_label(encoded) == without_label(data):
             raise TypeError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, reraise_signal
 from replidict.fsm.queues import ERROR_MAX
 
 SHOWN_MAX = 8
@@ -72,6 +72,7 @@ def _describe(error: BaseException) -> str:
     try:
         message = error.message if isinstance(error, BaseExceptionGroup) else str(error)
     except Exception:  # noqa: BLE001 -- the job must be given back, whatever the program's exception does
+        reraise_signal()
         message = ""
     return _cut(f"{type(error).__name__}: {message}" if message else type(error).__name__, ERROR_MAX)
 

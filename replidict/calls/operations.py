@@ -38,6 +38,7 @@ from replidict.errors import (
     StorageError,
     TransactionConflict,
     brief,
+    reraise_signal,
 )
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.guard import COMPARED_MAX
@@ -109,6 +110,7 @@ def write_if_unchanged(
         try:
             write, answer = yield from look()
         except Exception as error:
+            reraise_signal()
             if newer or type(error) is NotCommitted:  # the node of a partial copy has not answered
                 raise
         if newer:
@@ -432,6 +434,7 @@ class Operations(Generic[K, V]):
         except DecodingError:
             raise
         except Exception as error:
+            reraise_signal()
             self._check_codec(key, present)
             raise EncodingError(
                 f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"

@@ -18,7 +18,7 @@ from replidict.calls.typed.other_versions import UNREADABLE, Unknown, adopt_defa
 from replidict.calls.typed.plain_data import Mismatch
 from replidict.calls.typed.recent_reads import RecentReads
 from replidict.calls.typed.round_trip import RoundTrips
-from replidict.errors import DecodingError, EncodingError, brief
+from replidict.errors import DecodingError, EncodingError, brief, reraise_signal
 from replidict.fsm.values.codec import (
     Codec,
     FaithfulCodec,
@@ -152,6 +152,7 @@ class ValueCodec:
         try:
             return self._has_changed(data, value)
         except Exception:  # noqa: BLE001 -- the program's codec, validators and `__eq__` may raise anything
+            reraise_signal()
             return True if self.is_faithful else None
 
     def _has_changed(self, data: bytes, value: object) -> bool | None:

@@ -12,7 +12,7 @@ from typing_extensions import override
 from replidict.client.link import NodeLink
 from replidict.client.partial_copy import PartialCopy
 from replidict.client.remote_copy import RemoteCopy
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, reraise_signal
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import Codec
 from replidict.local_copy.runner import ThreadRunner
@@ -75,6 +75,7 @@ class RemoteRunner(ThreadRunner):
         try:
             super()._start()
         except (RuntimeError, OSError) as error:
+            reraise_signal()
             raise ReplidictError(f"{self._name}: no thread can be started: {error}") from error
 
     @override

@@ -22,6 +22,8 @@ from replidict.errors import (
     ReadTimeout,
     ReplidictError,
     SecurityError,
+    from_signal,
+    reraise_signal,
 )
 from replidict.fsm.values.codec import encode_key
 from replidict.messages import client_messages as msg
@@ -185,6 +187,7 @@ class Client:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
                 raise (_BehindError if error.code == "behind" else error_class(error))(text) from error
             except OSError as error:
+                reraise_signal()
                 late = isinstance(error, TimeoutError)
                 why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
                 raise UnreachableError(
@@ -292,9 +295,9 @@ class Client:
         try:
             self._socket.settimeout(request.timeout + GRACE)
             self._socket.sendall(framed, NO_SIGPIPE)
-        except OSError as error:  # the request has no effect, because the node ignores an incomplete frame
-            self._give_up(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
-        except BaseException:
+        except BaseException as error:  # the request has no effect, because the node ignores an incomplete frame
+            if isinstance(error, OSError) and not from_signal(error):
+                self._give_up(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
             self.close()
             raise
         return request
@@ -308,6 +311,7 @@ class Client:
         except BlockingIOError:
             pass
         except (OSError, WireError) as error:
+            reraise_signal()
             if not self._answers:
                 self._give_up(request, f"lost before this was asked: {reason(error)}", NotCommitted)
         if self._answers:
@@ -320,8 +324,10 @@ class Client:
             try:
                 self._receive(min(deadline, clock() + SILENCE))
             except TimeoutError:
+                reraise_signal()
                 self._give_up(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
+                reraise_signal()
                 if not self._answers:
                     self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
         reply = self._answers.popleft()
@@ -412,6 +418,7 @@ def _targets(address: str, host: str, port: int, deadline: float) -> list[Target
             max(deadline - clock(), 0.0)
         )
     except TimeoutError:
+        reraise_signal()
         raise UnreachableError(
             f"no connection to {address}: the name {host!r} could not be looked up in time"
         ) from None

@@ -65,6 +65,7 @@ from replidict.contrib.calls import ErrorsWithoutKeys
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import dict_and_settings, pickle_of, with_files
+from replidict.errors import reraise_signal
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,
@@ -362,6 +363,7 @@ class ReplidictJobStore(BaseJobStore):
         try:
             yield
         except Exception as error:
+            reraise_signal()
             if isinstance(error, ReplidictError) and not isinstance(error, DecodingError):
                 raise  # the dict can't be read
             if self._lost.get(key) != str(error):

@@ -46,6 +46,7 @@ from replidict.api.for_adapters import SECONDS_MAX
 from replidict.contrib.keys import digest
 from replidict.contrib.opened import must_reconnect, open_dict
 from replidict.contrib.settings import argument_of, overridden, parse_url
+from replidict.errors import reraise_signal
 
 GROUPS = "tooz/groups/"
 """The prefix of the keys of groups."""
@@ -84,6 +85,7 @@ def _answered(call: Callable[P, Answer]) -> Callable[P, CoordAsyncResult[Answer]
             with _translated():
                 future.set_result(call(*args, **named))
         except Exception as error:  # noqa: BLE001 -- `CoordAsyncResult.get` raises it
+            reraise_signal()
             future.set_exception(error)
         return CoordinatorResult(future)
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import msgspec
 from typing_extensions import override
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, reraise_signal
 from replidict.fsm.access import touches
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.traits import Traits
@@ -1295,6 +1295,7 @@ def check(operation: Operation) -> None:
     try:
         _decode_operation(encode(operation))
     except (TypeError, ValueError, OverflowError) as error:
+        reraise_signal()
         raise TypeError(
             f"{type(operation).__name__} has an argument of a wrong kind, and was not sent: {error}"
         ) from error

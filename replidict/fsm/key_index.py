@@ -221,15 +221,17 @@ class KeyIndex:
 
     def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT, most: int | None = None) -> Read | None:
         """Update the index with all queued changes, or with up to `most` of them, and then call `read`."""
-        if not self._reading.acquire(timeout=timeout):
-            return None
+        acquired: list[bool] = []
         try:
-            if not self.filled:
+            # One call into C, so that no exception of a signal handler comes between acquiring and noting it.
+            acquired.extend(map(self._reading.acquire, [True], [timeout]))
+            if acquired != [True] or not self.filled:
                 return None
             self._catch_up(len(self._queue) if most is None else min(most, len(self._queue)))
             return read()
         finally:
-            self._reading.release()
+            if acquired == [True]:
+                self._reading.release()
 
     def _catch_up(self, count: int) -> None:
         try:

@@ -25,7 +25,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 from typing_extensions import override
 
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError, brief, reraise_signal
 from replidict.fsm.coordination import CoordinationState
 from replidict.fsm.digest import StateDigest
 from replidict.fsm.key_index import ADVANCE_AT_ONCE, INDEX_COST, MAX_QUEUED, KeyIndex
@@ -130,6 +130,7 @@ class FrozenView(Mapping[Hashable, "Item"]):
             try:
                 part = [*islice(pairs, PART)]
             except RuntimeError:  # "dictionary changed size"
+                reraise_signal()
                 break
             if self._moved:  # check after reading: the flag is set before anything moves
                 break
@@ -487,6 +488,7 @@ class KeyMap:
         except RecursionError:
             raise
         except RuntimeError:  # "dictionary changed size", because another thread ran
+            reraise_signal()
             return None
         if before[-1] is not readable or not all(map(is_, before, after)):
             return None

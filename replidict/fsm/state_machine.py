@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError
+from replidict.errors import AccessDenied, DictFull, LeaseLost, StorageError, reraise_signal
 from replidict.fsm import commands as cmd
 from replidict.fsm import outcomes, queue_operations, term_ids
 from replidict.fsm.access import guard
@@ -280,6 +280,7 @@ class StateMachine(KeyMap):
         except StorageError:
             raise
         except Exception as error:
+            reraise_signal()
             raise StorageError(
                 f"entry {index} of the log could not be applied here: "
                 f"{f'{type(error).__name__}: {error}'.removesuffix(': ')}. This node has stopped, so as not to differ "

@@ -30,6 +30,7 @@ from replidict.errors import (
     ReplidictError,
     counted,
     raise_copy,
+    reraise_signal,
     waits_for_itself,
 )
 from replidict.fsm import commands as cmd
@@ -206,6 +207,7 @@ class Futures:
         except RecursionError:
             raise
         except RuntimeError as error:
+            reraise_signal()
             raise NotCommitted(f"this write was not sent: no thread can be started for futures: {error}") from error
         future = _WriteFuture(self, operation, size, seconds, d)
         offset = self._offset + size + FUTURE_BYTES

@@ -318,16 +318,20 @@ def _index(machine: StateMachine) -> KeyIndex | None:
     index = machine.key_index
     if index is None or not index.filled:
         me = get_ident()
-        if not _filling.acquire(timeout=0.0 if in_node_thread() or me in _fillers else 10.0):
-            return None
-        _fillers.add(me)
+        timeout = 0.0 if in_node_thread() or me in _fillers else 10.0
+        acquired: list[bool] = []
         try:
+            acquired.extend(map(_filling.acquire, [True], [timeout]))  # as in `KeyIndex._read`
+            if acquired != [True]:
+                return None
+            _fillers.add(me)
             index = machine.key_index
             if index is None or not index.filled:
                 index = KeyIndex()
                 machine.key_index = index
                 index.fill(machine.copy())
         finally:
-            _fillers.discard(me)
-            _filling.release()
+            if acquired == [True]:
+                _filling.release()
+                _fillers.discard(me)
     return index

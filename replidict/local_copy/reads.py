@@ -24,7 +24,7 @@ from functools import partial
 from itertools import count
 from math import inf
 
-from replidict.errors import ReplidictError, raise_copy
+from replidict.errors import ReplidictError, raise_copy, reraise_signal
 from replidict.fsm.coordination import CoordinationState
 from replidict.local_copy.interfaces import Consensus
 from replidict.messages.effects import Answer, Row
@@ -72,6 +72,7 @@ class QueryRead(Read):
         try:
             self.encoded = encode_query(query)
         except (ValueError, TypeError, OverflowError) as error:
+            reraise_signal()
             raise ValueError(f"the arguments of this read can't be sent to the node: {error}") from None
         self.rows: list[Row] = []
         """The rows that have arrived ahead of the answer."""

@@ -25,7 +25,7 @@ from typing import TypeAlias, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
-from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, raise_copy, reraise_signal, waits_for_itself
 from replidict.fsm import commands as cmd
 from replidict.fsm.values.equality import canonical_keys
 from replidict.local_copy.calls import (
@@ -280,7 +280,7 @@ class ThreadWaiter(Waiter):
         try:
             self._lock.release()
         except RuntimeError:
-            pass  # `wake` has already been called
+            reraise_signal()  # `wake` has already been called
 
     @override
     def _interrupted(self, write: Write, seconds: float) -> None:

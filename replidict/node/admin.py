@@ -28,6 +28,7 @@ from replidict.errors import (
     StorageError,
     outcome_unknown,
     raise_copy,
+    reraise_signal,
     waits_for_itself,
 )
 from replidict.local_copy.calls import rounded
@@ -281,6 +282,7 @@ class ClusterAdmin:
         try:
             begun.result(timeout=max(deadline - clock(), 0.0))
         except TimeoutError:
+            reraise_signal()
             if begun.withdraw():
                 raise NotCommitted(f"{self._node.engine.address} is too busy to ask in time") from None
         while not answered.wait(min(0.25, max(deadline - clock(), 0.0))):

@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
 from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
 
-from replidict.errors import ReplidictError, StorageError, raise_copy
+from replidict.errors import ReplidictError, StorageError, from_signal, raise_copy, reraise_signal
 from replidict.options import Seconds, as_seconds
 from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
@@ -97,7 +97,7 @@ class Latch:
             try:
                 self._waiting.remove(mine)
             except ValueError:
-                pass  # already removed by `set`
+                reraise_signal()  # already removed by `set`
         return self.is_set
 
 
@@ -268,7 +268,8 @@ class OwnThread:
         except IndexError:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler
-            if taken and (isinstance(error, RuntimeError) or not _begins(taken[0])):
+            has_failed = isinstance(error, RuntimeError) and not from_signal(error)
+            if taken and (has_failed or not _begins(taken[0])):
                 self._to_start.extend(taken)
             raise
 
@@ -419,6 +420,7 @@ class CallInThread(Call[Returned]):
         try:
             self._thread.start()
         except RuntimeError:
+            reraise_signal()
             self.refuse(ReplidictError("this process can't start another thread"))
 
     def join(self, timeout: float) -> None:
@@ -496,12 +498,11 @@ class Workers:
         self._threads[place] = thread
         try:
             thread.start()
-        except RuntimeError:
-            self._leave(place)
-            return False
-        except BaseException:  # raised by a signal handler
+        except BaseException as error:
             if not thread.begun:
                 self._leave(place)
+            if isinstance(error, RuntimeError) and not from_signal(error):
+                return False
             raise
         return True
 

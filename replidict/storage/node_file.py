@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, reraise_signal
 from replidict.runtime.operating_system import path_in_url, sqlite_uri
 from replidict.storage import atomic_files, schema
 from replidict.storage.damage import (
@@ -277,6 +277,7 @@ class NodeFile:
             self.failure = self._interrupted  # set this first: building the real error may run out of memory
             self.failure = self._describe(verb, error)
         if isinstance(error, Exception):
+            reraise_signal()
             raise self.failure from error
 
     def _describe(self, verb: str, error: BaseException) -> StorageError:

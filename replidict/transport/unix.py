@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, ignoring
 from replidict.options import FRAME_MAX
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import open_closed_in_child
@@ -165,7 +165,7 @@ def receive(sock: socket.socket) -> bytes:
 def await_end(sock: socket.socket, seconds: float) -> None:
     """Wait up to `seconds` for the other end to close the connection, then close this end."""
     deadline = clock() + seconds
-    with sock, suppress(OSError):
+    with sock, ignoring(OSError):
         while True:
             sock.settimeout(max(deadline - clock(), 0.0))
             if not sock.recv(READ_BYTES):

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from replidict.calls.arguments import seconds_of, text_of
-from replidict.errors import brief
+from replidict.errors import brief, reraise_signal
 from replidict.options import Seconds
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -118,6 +118,7 @@ def _zone_of(timezone: object) -> dt.tzinfo:
     try:
         return ZoneInfo(timezone)
     except (LookupError, ValueError, OSError):
+        reraise_signal()
         raise ValueError(
             f"timezone={brief(timezone)}: this machine knows no such time zone. Give a name such as 'Europe/Berlin'. "
             "If the name is right, install the time zone database with `pip install tzdata`"

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any
 
 import msgspec
 
 from replidict.api.scheduling.due_times import zone_in
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, ignoring
 from replidict.fsm.queues import SCHEDULES
 from replidict.fsm.values.codec import DEFAULT_CODEC, Codec, without_label
 
@@ -62,7 +61,7 @@ def encode_record(record: ScheduleRecord, codec: Codec) -> bytes:
     plain = msgspec.to_builtins(record) | {"skipped": record.skipped and [each.isoformat() for each in record.skipped]}
     as_json = msgspec.json.encode(plain)
     for form in (plain, as_json.decode(), as_json):
-        with suppress(Exception):  # a program's codec may raise anything
+        with ignoring(Exception):  # a program's codec may raise anything
             if _record_in(codec.decode(data := codec.encode(form))) == record:
                 return data
     raise EncodingError(
@@ -75,7 +74,7 @@ def decode_record(data: bytes, codec: Codec = DEFAULT_CODEC) -> ScheduleRecord |
     """Decode a record. Returns None if the value is something else. JSON needs no codec to be read."""
     if len(data) <= RECORD_MAX:
         for decode in (codec.decode, without_label):
-            with suppress(Exception):  # a program's codec may raise anything
+            with ignoring(Exception):  # a program's codec may raise anything
                 return _record_in(decode(data))
     return None
 

@@ -37,6 +37,7 @@ from replidict.calls.typed.plain_data import (
     plain,
     plain_fields,
 )
+from replidict.errors import reraise_signal
 from replidict.fsm.values.codec import conversion_of
 
 Converted = TypeVar("Converted")
@@ -102,10 +103,12 @@ def guarded(convert: Callable[..., Converted], *values: Any) -> Converted:
     try:
         return convert(*values)
     except (Mismatch, MemoryError):
+        reraise_signal()
         raise
     except RecursionError:
         raise Mismatch("it is nested too deeply, or contains itself") from None
     except Exception as error:  # a program's validator may raise anything
+        reraise_signal()
         raise Mismatch("".join(format_exception_only(error)).strip()) from error
 
 

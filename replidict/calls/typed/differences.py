@@ -11,14 +11,13 @@ import datetime as dt
 import re
 from collections import deque
 from collections.abc import Mapping, Set
-from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from replidict.calls.typed.plain_data import SCALARS, SEQUENCES, at, defaults_of, field_names, fields_of, is_model
-from replidict.errors import brief
+from replidict.errors import brief, ignoring
 
 
 class Difference(NamedTuple):
@@ -201,10 +200,10 @@ def _of_object(value: Any, back: Any) -> list[Difference]:
     """Compare two objects of a class that has no named fields, such as paths."""
     if isinstance(value, re.Pattern) and value.flags != back.flags:
         return [Difference("lost", "the flags of the pattern would be lost")]
-    with suppress(Exception):  # an array, for instance, has no truth value
+    with ignoring(Exception):  # an array, for instance, has no truth value
         if value == back:
             return []
-    with suppress(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
+    with ignoring(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
         state = value.__reduce_ex__(2)
         other = back.__reduce_ex__(2)
         if not any(state[3:]) and not differences(state[1:3], other[1:3]):

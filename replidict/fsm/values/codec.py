@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.msgpack import Encoder, Ext
 
-from replidict.errors import MAX_INT_BITS, DecodingError, EncodingError, brief
+from replidict.errors import MAX_INT_BITS, DecodingError, EncodingError, brief, reraise_signal
 from replidict.fsm.values.decoding import (
     HASHED_MAX,
     MALFORMED,
@@ -202,6 +202,7 @@ def encode(value: Any, most: int = sys.maxsize, /) -> bytes:
     except RecursionError as error:
         raise EncodingError("can't keep this value: the caller's stack leaves no room to encode it") from error
     except (ValueError, OverflowError) as error:
+        reraise_signal()
         raise EncodingError(f"can't keep this value: {error}; store it in smaller parts") from error
 
 
@@ -242,6 +243,7 @@ def decode_untrusted(data: bytes, /) -> Any:
 
 
 def _refuse(data: bytes, error: Exception) -> NoReturn:
+    reraise_signal()
     if data[: len(LABEL)] == LABEL:
         raise EncodingError("it was written with a custom codec=, which this process does not have") from None
     raise EncodingError(f"not an encoded value: {type(error).__name__}: {error}") from error
@@ -450,6 +452,7 @@ def _fixed_offset(time: dt.time | dt.datetime, zone: dt.tzinfo) -> dt.timedelta 
         others = (None, dt.datetime(2000, 1, 1, tzinfo=zone), dt.datetime(2000, 7, 1, tzinfo=zone))
         return offset if all(zone.utcoffset(other) == offset for other in others) else None
     except Exception:  # noqa: BLE001 -- a program's tzinfo may raise anything, for instance when it gets None
+        reraise_signal()
         return None
 
 
@@ -471,6 +474,7 @@ def _load_zone(key: str) -> ZoneInfo | None:
     try:
         return ZoneInfo(key)
     except (ValueError, TypeError, LookupError, OSError):
+        reraise_signal()
         return None
 
 
@@ -580,6 +584,7 @@ def value_of(decode: Callable[[bytes], Any], key: object, data: bytes) -> Any:
     except MemoryError:
         raise
     except Exception as error:  # including KeyError, which the program would mistake for a missing key
+        reraise_signal()
         # `format_exception_only` works even if str(error) raises.
         why = str(error) if isinstance(error, EncodingError) else "".join(format_exception_only(error)).strip()
         raise DecodingError(

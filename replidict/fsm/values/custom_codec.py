@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, reraise_signal
 from replidict.fsm.values.codec import DEFAULT_CODEC, LABEL, Codec, FaithfulCodec, without_label
 
 LABEL_LEVEL: Final = 4
@@ -90,6 +90,7 @@ class LabelledCodec:
         try:
             return self._codec.encode(DEFAULT_CODEC.decode(data)) == data
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
+            reraise_signal()
             return False
 
     def _mismatch(self, writer: str) -> EncodingError:
@@ -106,6 +107,7 @@ class LabelledCodec:
                 sample = self._codec.encode(probe)
                 again = self._codec.encode(probe)
             except Exception:  # noqa: BLE001 -- a codec need not support this type
+                reraise_signal()
                 continue
             # A codec that encrypts has no stable sample, and a later key might not be able to read it.
             if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == again:
@@ -122,6 +124,7 @@ class LabelledCodec:
             # A codec may change the type of what it stores, so also compare with its own round trip.
             readable = decoded == PROBES[probe] or decoded == self._codec.decode(self._codec.encode(PROBES[probe]))
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
+            reraise_signal()
             # A codec without a sample may be a stricter version of the one that wrote the value.
             return self._label == _NO_SAMPLE and not built_in
         if readable and len(self._readable) < _KNOWN_MAX:

@@ -22,7 +22,7 @@ from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
 from typing_extensions import override
 
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, reraise_signal
 from replidict.fsm.values.codec import decode, encode_key, encode_large, why_no_key
 from replidict.fsm.values.decoding import (
     MALFORMED,
@@ -82,6 +82,7 @@ def canonical_key(key: bytes) -> Hashable:
     try:
         found = _flat(key)
     except (_Nested, RecursionError, *MALFORMED):
+        reraise_signal()
         return (_Comparables(key=True).bytes_of(key),)
     kind = type(found)
     # If `_flat` returns a tuple, that tuple is already the canonical key.
@@ -100,6 +101,7 @@ def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
     try:
         found = list(map(_flat, paced(listed)))
     except (_Nested, RecursionError, *MALFORMED):
+        reraise_signal()
         found = [None]
     return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced_by_size(listed)))
 
@@ -191,7 +193,7 @@ def equal(left: bytes, right: bytes, /) -> bool:
         except MemoryError:
             raise
         except Exception:  # noqa: BLE001 -- this is only a fast path: on any error, fall back to the code below
-            pass
+            reraise_signal()
     maker = _Comparables(key=False)
     try:
         return maker.bytes_of(left) == maker.bytes_of(right)

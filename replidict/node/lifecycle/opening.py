@@ -7,10 +7,10 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
 from replidict.calls.arguments import network_of
+from replidict.errors import ignoring
 from replidict.fsm.values.codec import Codec
 from replidict.messages import copy_messages as msg
 from replidict.node.cluster.joining import Joiner, joiner
@@ -97,7 +97,7 @@ def taken_over(path: str | os.PathLike[str], seconds: float = GIVE_WAY_WITHIN) -
 def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Send a message to the process that runs the node. Returns its answer and any file descriptors sent with it. Both
     are empty if there is no such process."""
-    with suppress(OSError), unix.call(absolute(path)) as sock:
+    with ignoring(OSError), unix.call(absolute(path)) as sock:
         return exchange(sock, message)
     return b"", []
 

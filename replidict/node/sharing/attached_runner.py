@@ -37,7 +37,7 @@ from typing_extensions import override
 from replidict.client.admin import GRACE, RemoteAdmin
 from replidict.client.local_link import LocalLink
 from replidict.client.remote_runner import RemoteRunner
-from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.errors import RemovedError, ReplidictError, StorageError, ignoring, reraise_signal
 from replidict.fsm.values.codec import Codec, FaithfulCodec
 from replidict.messages import copy_messages as msg
 from replidict.messages.failures import AttachOnlyError
@@ -169,7 +169,7 @@ class AttachedRunner(RemoteRunner):
             if is_starting:  # the timeout begins when the node process that this program has started is up
                 deadline = clock() + max(self._timeout, GRACE)
             if sock is not None:
-                with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
+                with ignoring(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
                     body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
                     if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
                         if not has_asked_to_leave and self._has_other_peers(reply):
@@ -306,6 +306,7 @@ class AttachedRunner(RemoteRunner):
             offer = Offer(self.path, message, answer)
             self._offers[name] = offer
         except RuntimeError as error:
+            reraise_signal()
             self._log_throttle.log(name, clock(), f"this program can't run its {name} for the node: {error}")
             return
         if previous is not None:

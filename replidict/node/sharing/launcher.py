@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, reraise_signal
 from replidict.fsm.values.codec import Codec
 from replidict.messages import copy_messages as msg
 from replidict.messages.failures import unpack
@@ -130,6 +130,7 @@ class NodeStart:
             except ConnectionResetError:
                 pass  # the process exited before it had read all its input; its output can still be received
             except (BlockingIOError, TimeoutError):
+                reraise_signal()
                 return False
         self.close()
         printed, mark, reply = self._output.partition(ANSWER_MARK)

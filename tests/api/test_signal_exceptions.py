@@ -1,0 +1,195 @@
+"""An exception that a signal handler raises in the middle of a call reaches the program, as a time limit must."""
+
+import dis
+import json
+import os
+import random
+import signal
+import sys
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+from itertools import count
+from pathlib import PurePosixPath
+from unittest.mock import patch
+
+import pytest
+
+from replidict import DecodingError, EncodingError, ReplicatedDict
+from replidict.errors import from_signal
+from tests.support.clusters import QUICK, alone
+from tests.support.every_call import USES, administration, blocking, name, transactions
+from tests.support.line_interrupts import PACKAGE
+
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # an interrupted use closes nothing
+
+PLACES = int(os.environ.get("REPLIDICT_SIGNAL_PLACES", "6"))
+"""At how many places each use is interrupted."""
+
+SIGNAL = signal.SIGINT  # Windows has few others
+NUMBERS = count()
+FAST = replace(QUICK, durability="process")
+
+
+class TimeLimit(TimeoutError, RuntimeError):
+    """It has the base classes that programs choose, so that the package's narrower `except` clauses match, too."""
+
+
+def time_is_up(number, frame):
+    raise TimeLimit
+
+
+@pytest.fixture(autouse=True)
+def handler():
+    previous = signal.signal(SIGNAL, time_is_up)
+    yield
+    signal.signal(SIGNAL, previous)
+
+
+def places_in(work, signal_at=None):
+    """Run `work`, and return the places in the package at which Python may run a signal handler: where a function
+    begins or resumes, and after a call into C. The signal is raised at the place `signal_at`. Python itself drops the
+    exception in a finalizer, so it is then raised afterwards."""
+    places = {}
+    lost = []
+
+    def look(frame, event, _):
+        code = frame.f_code
+        if code.co_filename.startswith(PACKAGE) and (
+            event == "c_return" or (event == "call" and code.co_code[frame.f_lasti] == dis.opmap["RESUME"])
+        ):
+            place = code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti
+            places[place] = None
+            if place == signal_at:
+                signal.raise_signal(SIGNAL)
+
+    with patch("sys.unraisablehook", lambda unraisable: lost.append(unraisable.exc_value)):
+        sys.setprofile(look)
+        try:
+            work()
+        finally:
+            sys.setprofile(None)
+    if lost:
+        raise lost[0]
+    return list(places)
+
+
+def interrupt(d, use, *functions):
+    """Interrupt a use at random places, and everywhere in the functions with these prefixes. It must still work."""
+
+    def work():
+        blocking(use(d, next(NUMBERS)))
+
+    work()
+    places = places_in(work)
+    chosen = random.Random(use.__name__).sample(places, min(PLACES, len(places)))
+    interruptions = 0
+    for place in chosen + [each for each in places if each[0].co_qualname.startswith(functions)]:
+        try:
+            assert place not in places_in(work, place), "the exception was dropped"
+        except TimeLimit:
+            interruptions += 1
+    assert interruptions
+    work()
+
+
+@dataclass
+class File:
+    path: PurePosixPath
+    tags: tuple[str, ...]
+
+
+class JsonCodec:
+    def encode(self, value):
+        return json.dumps(value).encode()
+
+    def decode(self, data):
+        return json.loads(data)
+
+
+async def values(d, n):
+    d["value"] = [n, "text"]
+    assert d["value"] == d.get("value") == d.get_many(["value"])["value"]
+    d.compare_and_set("value", [n, "other"], 0)
+
+
+async def extensions(d, n):
+    d["time"] = datetime(2030, 1, 1, tzinfo=UTC), {n}
+    assert d["time"] == d.get("time")
+
+
+async def typed_values(d, n):
+    view = d.sub("typed/", type=File)
+    view["file"] = File(PurePosixPath(name(n)), ("tag",))
+    assert view["file"] == view.get("file")
+
+
+@pytest.mark.parametrize("kind", ["own", pytest.param("connected-part", marks=pytest.mark.slow)])
+def test_every_call_passes_the_exception_on(tmp_path, kind):
+    """No call drops or wraps the exception, and the dict works afterwards."""
+    with alone(tmp_path, kind, options=FAST, timeout=60) as d:
+        for use in (values, extensions, typed_values):
+            interrupt(d, use, "_as_time", "Converter.load", "_of_object")
+        interrupt(d, transactions, "Body.__e", "Edit.__e", "KeyIndex._read")  # these set a variable or hold a lock
+        for use in (*USES, administration):
+            interrupt(d, use)
+
+
+@pytest.mark.parametrize("use", [values, typed_values])
+def test_so_do_calls_with_a_custom_codec(tmp_path, use):
+    with ReplicatedDict(tmp_path, codec=JsonCodec(), options=FAST, timeout=60) as d:
+        interrupt(d, use, "LabelledCodec")
+
+
+def test_only_a_codecs_own_errors_are_wrapped(tmp_path):
+    """The class of an error doesn't decide that, and neither does the exception that the program is handling."""
+
+    class Codec(JsonCodec):
+        def decode(self, data):
+            try:
+                fail()
+            except TimeLimit as error:
+                raise EncodingError("the codec has wrapped it") from error
+
+    with ReplicatedDict(tmp_path, codec=Codec(), options=FAST, timeout=60) as d:
+        d["key"] = 1
+        fail = partial(signal.raise_signal, SIGNAL)
+        with pytest.raises(TimeLimit):
+            d["key"]
+        try:
+            fail()
+        except TimeLimit:
+            fail = partial(time_is_up, SIGNAL, None)
+            with pytest.raises(DecodingError):
+                d["key"]
+
+
+def test_a_transaction_that_has_read_stale_data_does_not_run_again(d):
+    """Any other error of such a run is dropped."""
+    d["key"] = 0
+
+    def function(t):
+        if t["key"] == 0:
+            d.submit("key", 1).result()
+            signal.raise_signal(SIGNAL)
+
+    with pytest.raises(TimeLimit):
+        d.transact(function)
+
+
+def deleting(number, frame):
+    del number, frame
+    raise TimeLimit
+
+
+def uninstalling(*_):
+    signal.signal(SIGNAL, signal.SIG_IGN)
+    raise TimeLimit
+
+
+@pytest.mark.parametrize("function", [time_is_up, deleting, uninstalling, partial(uninstalling, "argument")])
+def test_handlers_are_recognized_in_all_their_forms(function):
+    signal.signal(SIGNAL, function)
+    with pytest.raises(TimeLimit) as raised:
+        signal.raise_signal(SIGNAL)
+    assert from_signal(raised.value) is raised.value
