@@ -47,6 +47,7 @@ class Body:
 
     slips: tuple[Hashable, ...] = ()
     """The keys and prefixes that the body has written to the dict itself, after it had read them (rule 3)."""
+    _bypassed = False  # whether the body has written to the dict itself
 
     def __init__(
         self,
@@ -69,7 +70,6 @@ class Body:
         self._reads = self.state.reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""
-        self._bypassed = False  # whether the body has written to the dict itself
 
     @property
     def changed(self) -> list[Hashable]:

@@ -78,7 +78,7 @@ class Own:
         self.moved = False
 
 
-class Listing(dict[Any, Any]):
+class OwnListing(dict[Any, Any]):
     """The content of the dict or of a sub-dict, including a transaction's own writes. It maps each key, without the
     prefix and in the dict's order, to an object whose `value` is the encoded value."""
 
@@ -103,18 +103,17 @@ class OwnWrites(dict[Hashable, Own]):
 
     _sorted: SortedDict[str, int] | None = None  # the str keys, each with a number that gives their insertion order
     _last_number = 0
-    _listings: ByPrefix[Listing] | None = None
+    _listings: ByPrefix[OwnListing] | None = None
     _growth = 0  # by how many keys the writes make the dict grow, except for those in `_maybe_new`
-
-    def __init__(self) -> None:
-        self._maybe_new: list[Hashable] = []
+    _maybe_new: list[Hashable] | None = None  # the keys that were first stored since the last count
 
     def store(self, key: Hashable, operation: Store, data: bytes) -> None:
         """Add an operation that changes the value of a key. `data` is the resulting encoded value."""
         own = self.get(key)
         if own is None:
-            self._maybe_new.append(key)
             self._add(key, Own(data, operation))
+            if self._maybe_new is not None:
+                self._maybe_new.append(key)
             return
         if own.value is None:  # the key was removed, so it is now inserted at the end
             del self[key]
@@ -159,7 +158,7 @@ class OwnWrites(dict[Hashable, Own]):
         """Return the writes in a range, in the order of their keys, up to the `limit`th that stores a value."""
         found: dict[str, Own] = {}
         stored = 0
-        for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse) if self else ():
+        for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse):
             if stored == limit:
                 break
             found[key] = self[key]
@@ -168,12 +167,15 @@ class OwnWrites(dict[Hashable, Own]):
 
     def count(self, reads: ReadSet) -> int:
         """Return the number of keys in the whole dict after these writes."""
+        if self._maybe_new is None:
+            self._maybe_new = [*self]
+            self._growth = -sum(own.value is None for own in self.values())
         count, new = reads.count(self._maybe_new)
-        self._maybe_new.clear()
+        self._maybe_new = []
         self._growth += new
         return count + self._growth
 
-    def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> Listing:
+    def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> OwnListing:
         """Return the listing of a keyspace, which later writes change. `base` has its full keys before any write."""
         prefix = keyspace.prefix
         if self._listings is None:
@@ -183,7 +185,7 @@ class OwnWrites(dict[Hashable, Own]):
         written: Iterable[Any] = self
         if prefix and self:
             written = sorted(self.page(KeyRange(prefix), None, False), key=self._sorted_keys().__getitem__)
-        listing = Listing(keyspace.own_part(base).items())
+        listing = OwnListing(keyspace.own_part(base).items())
         for key in written:
             listing.put(key.removeprefix(prefix) if prefix else key, self[key])
         return self._listings.add(prefix, listing)
@@ -338,6 +340,8 @@ class TransactionState:
     """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
     share it, so it works with full keys and without a type."""
 
+    _unmeasured_bytes = 0
+
     def __init__(
         self,
         copy: DictCopy,
@@ -365,7 +369,6 @@ class TransactionState:
         """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
         self.over = False
         self.revision: int | None = None
-        self._unmeasured_bytes = 0
         if copy.failure is not None:
             raise_copy(copy.failure)
 
@@ -579,10 +582,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return None if item is None else item.value
 
     def _listing(self) -> Mapping[Any, Any]:
-        """Return the content of this view, as in `Listing`. Later writes may change it."""
+        """Return the content of this view, as in `OwnListing`. Later writes may change it."""
         self._state.check_open()
         base = self._reads.everything(self._prefix)
-        if not self._prefix and not self._own:
+        if not self._prefix and not self._own:  # a large dict is not copied
             return without_records(self._codec, base)
         listing = self._own.listing(self._keyspace, base)
         if self._codec.converter is None or not listing.may_have_records:
@@ -594,7 +597,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def _snapshot(self) -> Mapping[Any, Any]:
         """Like `_listing`, but later writes don't add or remove keys."""
         items = self._listing()
-        return items.copy() if isinstance(items, Listing) else items
+        return items.copy() if isinstance(items, OwnListing) else items
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -724,6 +727,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         keyspace = self._keyspace
         prefix = keyspace.full_prefix(prefix)
         after = None if after is None else keyspace.full_key(after)
+        if not self._own:
+            return [*keyspace.own_part(dict(self._reads.page(prefix, after, limit, reverse))).items()]
         own = self._own.page(range_after(prefix, after, reverse), limit, reverse)
         removed = sum(mine.value is None for mine in own.values())
         base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)

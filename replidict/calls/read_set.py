@@ -179,7 +179,7 @@ class ReadSet:
 
     def copy_with(self, key: Hashable) -> Mapping[Hashable, Item] | None:
         """Return a copy that `everything` has made of a prefix of this key, or None."""
-        prefixes = self._copies.prefixes_of(key) if self._copies else ()
+        prefixes = self._copies.prefixes_of(key)
         return self._copies[prefixes[0]] if prefixes else None
 
     def everything(self, prefix: str) -> Mapping[Hashable, Item]:
@@ -228,7 +228,7 @@ class ReadSet:
         transaction then depends on the range that they cover or, if that is not possible, on the whole dict."""
         if limit == 0:
             return []
-        if self.copy_with(prefix) is not None:
+        if self._copies and self.copy_with(prefix) is not None:
             return self._page_of_copy(prefix, after, limit, reverse)
         is_part = bool(prefix) or limit is not None
         if is_part and not self.whole:

@@ -90,6 +90,7 @@ class RemoteReadSet(ReadSet):
         self._copy = copy
         self._needs_node = False  # rule 1
         self._has_caught_up = False
+        self._count: int | None = None  # of all keys
 
     @override
     def stale(self) -> bool:
@@ -150,10 +151,11 @@ class RemoteReadSet(ReadSet):
     def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
         lacking = sum(self.find(key) is None for key in keys)
         self._needs_node = True
-        count = self._confirmed().count
+        if self._count is None or not self._is_at_rest():
+            self._count = self._confirmed().count
         self.ranges = {}
         self.whole = True
-        return count, lacking
+        return self._count, lacking
 
     @override
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
