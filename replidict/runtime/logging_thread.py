@@ -204,7 +204,8 @@ class LogThrottle:
         minute = self._counts.get(known)
         if minute is None or now >= minute.until:
             self._report(known)
-            minute = self._counts[known] = _Minute(now + INTERVAL)
+            minute = _Minute(now + INTERVAL)
+            self._counts[known] = minute
         minute.module = sys._getframe(1).f_globals["__name__"]
         if minute.lines < most:
             minute.lines += 1
