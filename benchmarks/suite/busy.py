@@ -105,7 +105,9 @@ def beside_event_loop(settings: Settings, share: bool) -> Measured:
         finally:
             client.call("calm")
     figures = {"write ms": write["p50 ms"], "longest write ms": write["max ms"], "read ms": read["p50 ms"]}
-    yield Row("replidict, share=True" if share else "replidict", {"event loop's step ms": LOOP_STEP * 1000}, figures)
+    yield Row(
+        "replidict, share=True" if share else "replidict", {"event loop's step": f"{LOOP_STEP * 1000:g} ms"}, figures
+    )
 
 
 def cost(settings: Settings) -> Measured:
