@@ -43,6 +43,12 @@ from replidict.runtime.threads import clock
 SAMPLE_EVERY = 0.1
 """Samples are taken at least this many seconds apart."""
 
+SAMPLE_SHARE = 0.05
+"""Each sample costs a whole wait for the GIL. If waits are long, samples get only this share of the time..."""
+
+LONGEST_GAP = 1.0
+"""... but are at most this many seconds apart."""
+
 SAMPLES = 10
 """The figures are means of this many samples."""
 
@@ -85,6 +91,7 @@ class GilMonitor:
         self._enabled = HAS_GIL and isinstance(_thread.start_new_thread, BuiltinFunctionType)
         self._samples = deque([(0.0, 0.0)] * SAMPLES, SAMPLES)  # as `wait` and `unaided_wait`
         self._sampled_at = -inf
+        self._sample_due = -inf if self._enabled else inf
         self._others = 0.0
         self.wait = 0.0
         """How long the thread has recently waited each time it needed the GIL, in seconds."""
@@ -108,10 +115,11 @@ class GilMonitor:
         if now >= self.restore_at:
             self.restore_at = inf
             self._ask_for_interval()
-        if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
+        if now >= self._sample_due:
             self._ask_for_interval()  # registers this node, and ends `STARVED_LINGER`
             self._sample(now)
-        self.due = min(self.restore_at, self._sampled_at + SAMPLE_EVERY if self._enabled else inf)
+            self._sample_due = now + max(SAMPLE_EVERY, min(self.wait / SAMPLE_SHARE, LONGEST_GAP))
+        self.due = min(self.restore_at, self._sample_due)
 
     def close(self) -> None:
         """Undo what this monitor has changed in the process. Idempotent."""

@@ -232,6 +232,18 @@ def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
     assert STARVED_INTERVAL not in changes
 
 
+@pytest.mark.parametrize(("wait", "expected"), [(0.001, 100), (0.02, 25), (0.5, 10)])
+def test_samples_are_rare_if_they_take_long(monkeypatch, wait, expected):
+    """Beside native calls, they would otherwise be the node's largest cost. This counts those of ten seconds."""
+    samples = []
+    gil = gil_monitor.GilMonitor(None)
+    gil.wait = wait
+    monkeypatch.setattr(gil, "_sample", samples.append)
+    for milliseconds in range(10_000):
+        gil.tick(milliseconds / 1000)
+    assert len(samples) == pytest.approx(expected, abs=1)
+
+
 def test_an_interval_that_python_would_round_to_0_is_refused():
     with pytest.raises(ValueError, match="at least a microsecond"):
         Options(switch_interval=1e-7)
