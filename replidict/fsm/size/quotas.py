@@ -191,23 +191,26 @@ class QuotaTable:
         evictable = []
         size = 0
         protected = 0
-        weigh = self.weigh
+        weigh_key = self._weigh_key
         expiring = self._expiring
         jobs = self._jobs
         for key in paced(keys):
             if type(key) is not str or (item := items.get(key)) is None:
                 continue
-            record = expiring.get(item.position)
-            if item.position in jobs or (record and record.lease_id != NO_LEASE):
+            weight = weigh_key(item.stored_key) + len(item.value)  # as in `weigh`, without the time for a call
+            record = expiring.get(item.position) if expiring else None
+            if record is not None:
+                weight += self._expiry_bytes
+            if (jobs and item.position in jobs) or (record and record.lease_id != NO_LEASE):
                 stays = True
             elif record and record.wall_ms:
                 stays = False
             else:
                 stays = SCHEDULES in key or (key[-DIGITS:].isdigit() and self._is_named_like_entry(key))
             if stays:
-                protected += weigh(item)
+                protected += weight
             else:
-                size += weigh(item)
+                size += weight
                 evictable.append(item)
         return evictable, size, protected
 
