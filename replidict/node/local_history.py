@@ -38,8 +38,8 @@ from replidict.options import Options
 from replidict.runtime.logging_thread import Logger
 from replidict.storage.archive.files import SegmentFile, SnapshotFile, encode_segment, listing, read_segment
 from replidict.storage.archive.node_files import COMMITTED, HISTORY, CommitMark, node_ids
-from replidict.storage.archive.places import UNFINISHED, Folder, make_folder
-from replidict.storage.atomic_files import remove
+from replidict.storage.archive.places import UNFINISHED, Folder
+from replidict.storage.atomic_files import remove, sync_name
 from replidict.storage.damage import describe_error
 from replidict.storage.log import ROWS_AT_ONCE
 from replidict.storage.store import LogKeeper
@@ -102,7 +102,8 @@ class LocalHistory(LogKeeper):
     def _load(self) -> None:
         store = self._store
         folder = self._folder
-        make_folder(folder.path)
+        for path in (folder.path.parent, folder.path):
+            path.mkdir(mode=0o700, exist_ok=True)  # synced before the first segment, which many nodes never write
         names = folder.names()
         for name in names:
             if name.endswith(UNFINISHED):
@@ -254,6 +255,9 @@ class LocalHistory(LogKeeper):
             if lacking > 0:
                 self._complain("the disk is nearly full")
             if self._drop(ordinary, lacking) >= lacking:
+                if not self._segments and self._folder.path.is_dir():
+                    sync_name(self._folder.path.parent)
+                    sync_name(self._folder.path)
                 self._folder.write(name, content)
                 self._segments.append((listing([name]).segments[0], _on_disk(len(content))))
                 self._has_failed = self._has_failed and lacking > -MARGIN

@@ -154,7 +154,7 @@ def connect(
         db.execute("PRAGMA wal_autocheckpoint = 0")
         db.execute(f"PRAGMA journal_size_limit = {log_bytes(page_bytes)}")
         if emptied:
-            presize(file, page_bytes, durability == "fsync")
+            presize(file, page_bytes, sync_first=has_wal and durability == "fsync")
         if durability == "fsync" and emptied:
             atomic_files.remove(file.parent / UNSYNCED)
         else:

@@ -191,6 +191,7 @@ class Directory:
                 write_initial_metadata(db, address, beginning)
                 if fill is not None:
                     fill(db)
+                db.execute("PRAGMA journal_mode = WAL")  # later, this would take a journal and four syncs
             sync(born)
             born.rename(file)
             self.joining.unlink(missing_ok=True)

@@ -154,6 +154,9 @@ class Store:
             if self.file.failure is None:
                 self.measure()
                 self.flush()
+                if self.file.wal is not None:
+                    with self.file.writing("write its mark"):
+                        self.file.wal.forget_size()  # otherwise the checkpoint would sync the mark once more
                 # SQLite would run a checkpoint on closing, too. But it would ignore errors, and on a full disk it would
                 # lack the space that the ballast file reserves.
                 if self.checkpoint():

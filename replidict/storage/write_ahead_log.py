@@ -69,6 +69,7 @@ from replidict.runtime.operating_system import (
     share_range,
     sqlite_uri,
     sync_descriptor,
+    write_at,
 )
 from replidict.storage import atomic_files, high_water_mark, schema
 from replidict.storage.damage import is_io_error, sqlite_code
@@ -225,22 +226,18 @@ def log_bytes(page_bytes: int) -> int:
     return size + -size % SPARE_BYTES
 
 
-def presize(file: Path, page_bytes: int, synced: bool) -> None:
+def presize(file: Path, page_bytes: int, *, sync_first: bool) -> None:
     """Give an empty write-ahead log its normal size, unless the disk is full. Raises `OSError`.
 
-    The node can then go on committing if another program suddenly fills the disk. If commits are `synced`, the file is
-    really filled with zeros, which makes them faster: syncing a file that has grown takes about twice as long, because
-    its new size must be written, too. SQLite ignores the zeros after its last frame.
+    The node can then go on committing if another program suddenly fills the disk. SQLite ignores the zeros after its
+    last frame, and the first commit syncs the size. Pass `sync_first` if the log has had frames and commits are synced.
+    Otherwise a power cut could leave a mix of zeros and those frames.
     """
     with open(wal_of(file), "r+b", buffering=0) as wal:
         try:
-            if synced:
-                sync_descriptor(wal.fileno())  # or a power cut could leave a mix of zeros and the previous run's frames
-                for _ in range(0, log_bytes(page_bytes), _ZEROS):
-                    wal.write(bytes(_ZEROS))
+            if sync_first:
                 sync_descriptor(wal.fileno())
-            else:
-                allocate(wal.fileno(), log_bytes(page_bytes))
+            allocate(wal.fileno(), log_bytes(page_bytes))
         except OSError as error:
             wal.truncate(0)
             if error.errno not in NO_ROOM:
@@ -248,7 +245,7 @@ def presize(file: Path, page_bytes: int, synced: bool) -> None:
 
 
 _ZEROS = 64 * 1024
-"""How many bytes `presize` writes at a time. Linux may cache the data of each write as one block of memory. Later, when
+"""How many zeros are written at a time. Linux may cache the data of each write as one block of memory. Later, when
 SQLite changes a single page of that block, Linux counts the whole block as written (`write_bytes` in /proc). So larger
 writes would make that number misleading."""
 
@@ -434,12 +431,13 @@ class WriteAheadLog:
         self._page_bytes = page_bytes
         self._copied_index = _last_index(db)
         self._verified: dict[int, int] = {}  # a CRC of each piece that `verify` has accepted, by its first frame
+        self._filled = 0  # the offset up to which `_fill_ahead` has nothing more to do
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
         with ExitStack() as opened:
             self._database, self._log, self._index = (
                 opened.enter_context(open_closed_in_child(partial(FileIO, f"{file}{ending}", mode)))
-                for ending, mode in (("", "r+"), ("-wal", "r"), ("-shm", "r"))
+                for ending, mode in (("", "r+"), ("-wal", "r+"), ("-shm", "r"))
             )
             self.mark: HighWaterMark | None = None
             """The node's high-water mark, or None if commits are not synced."""
@@ -493,7 +491,23 @@ class WriteAheadLog:
                 self._record(db, self.mark)
         if frames >= FRAMES:
             checkpoint()
+        elif self.mark is not None:
+            self._fill_ahead(frames)
         return 0 if self._is_mark_exact else LOOK_EVERY
+
+    def _fill_ahead(self, frames: int) -> None:
+        """Write zeros where the next frames will go. The first sync of a block that was only allocated takes about
+        twice as long, because the file system must also record that the block is in use."""
+        end = HEADER_BYTES + frames * (FRAME_HEADER_BYTES + self._page_bytes)
+        if self._filled >= end + LOOK_EVERY // 2:
+            return
+        start = max(self._filled, end + -end % _ZEROS)
+        self._filled = start + LOOK_EVERY
+        zeros = bytes(_ZEROS)
+        with suppress(OSError):  # commits are only slower without the zeros
+            for offset in range(start, self._filled, _ZEROS):
+                if read_at(self._log.fileno(), _ZEROS, offset) == zeros:  # never change the log's content or size
+                    write_at(self._log.fileno(), zeros, offset)
 
     @property
     def _is_mark_exact(self) -> bool:
@@ -529,16 +543,21 @@ class WriteAheadLog:
             raise
         return not busy and bool(frames == copied)
 
-    def empty(self, db: sqlite3.Connection) -> bool:
-        """Like `checkpoint`, but also truncate the log."""
+    def forget_size(self) -> None:
+        """Clear the record of the log's size (rule 4). That also syncs the mark's slots, which still reveal a loss."""
         if self.mark is not None:
             self.mark.note_wal(0)
+
+    def empty(self, db: sqlite3.Connection) -> bool:
+        """Like `checkpoint`, but also truncate the log."""
+        self.forget_size()
         return self.checkpoint(db, "TRUNCATE")
 
     def renew(self, db: sqlite3.Connection) -> bool:
         """Like `empty`, but then give the log its normal size again."""
         if emptied := self.empty(db):
-            presize(self._file, self._page_bytes, synced=self.mark is not None)
+            presize(self._file, self._page_bytes, sync_first=self.mark is not None)
+            self._filled = 0
         return emptied
 
     def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
@@ -587,8 +606,7 @@ class WriteAheadLog:
 
     def release(self) -> None:
         """Prepare for the connection's end, at which SQLite deletes the log unless it `must_stay`."""
-        if self.mark is not None:
-            self.mark.note_wal(0)
+        self.forget_size()
         if not self.must_stay:
             share_range(self._database.fileno(), *_DATABASE_IN_USE, held=False)
         if OPEN_FILES_STAY:

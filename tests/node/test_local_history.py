@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import pytest
@@ -20,6 +20,7 @@ from replidict.testing.cluster import QUICK as CLUSTER
 from tests.support.clusters import QUICK, standing_still, wait_until
 from tests.support.internals import runner_of
 from tests.support.storage import small_disk
+from tests.support.syncs import around_syncs
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +56,23 @@ def has(path, revision):
         return Archive(path).at(revision)["n"] == revision
     except HistoryLost:
         return False
+
+
+def test_the_folders_are_synced_for_the_first_segment(tmp_path):
+    """A short run doesn't pay for that. But the Raft log may only drop entries whose segment survives a power cut."""
+    synced = set()
+
+    @contextmanager
+    def noting(descriptor):
+        yield
+        synced.add(os.fstat(descriptor).st_ino)
+
+    with around_syncs(noting), ReplicatedDict(tmp_path, options=QUICK) as d:
+        folders = {tmp_path.stat().st_ino, (tmp_path / "history").stat().st_ino}
+        assert not folders <= synced
+        synced.clear()
+        count_in_step_to(d, 20)
+        assert size_of(tmp_path) and folders <= synced
 
 
 def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):

@@ -46,7 +46,7 @@ LARGE = "x" * 300
 def base() -> Iterator[Path]:
     """A directory in memory that contains the file of a new node. Write-ahead logs are not preallocated."""
     with in_memory() as path, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(database, "presize", lambda *_: None)
+        patch.setattr(database, "presize", lambda *_, **__: None)
         raised(Rig(path / "new")).close()
         yield path
 

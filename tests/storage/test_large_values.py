@@ -165,7 +165,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     """After writes of all kinds and sizes, truncated logs, compaction, snapshots and crashes, each restart finds the
     same state, and the file contains no superfluous rows."""
     rng = random.Random(seed)
-    monkeypatch.setattr(database, "presize", lambda *arguments: None)  # it would take longer than everything else
+    monkeypatch.setattr(database, "presize", lambda *_, **__: None)  # it would take longer than everything else
     monkeypatch.setattr(large_values, "LARGE_BYTES", 255)
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", rng.choice((2, 5, 20)))
     monkeypatch.setattr(state_table, "STEP_PAGES", rng.choice((1, 16)))

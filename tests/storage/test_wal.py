@@ -163,7 +163,7 @@ def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
 
 
 def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
-    """SQLite's sync ends in the disk's cache there. A new log's zeros are synced in the same way."""
+    """SQLite's sync ends in the disk's cache there."""
     monkeypatch.setattr(write_ahead_log, "FSYNC_STOPS_IN_CACHE", True)
     synced = []
 
@@ -174,7 +174,6 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
             synced.append((tmp_path / WAL).read_bytes())
 
     with around_syncs(noting), rig(tmp_path) as one:
-        assert bytes(MADE_BYTES) in synced
         for write in (partial(one.put, "k", 1), partial(one.put, "k", 2), one.store.flush):
             synced.clear()
             write()
@@ -191,6 +190,26 @@ def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
         for number in range(1500):
             one.put(f"k{number}", number)
         assert (tmp_path / "n" / WAL).stat().st_size == MADE_BYTES
+
+
+def test_zeros_are_written_only_shortly_ahead_of_the_frames(tmp_path, monkeypatch):
+    """A short run doesn't pay for filling the whole log. A long one writes each block once, before it is needed."""
+    filled = []
+
+    def write_at(descriptor, data, offset):
+        assert offset >= len(written(one.wal()))
+        filled.extend(range(offset, offset + len(data), 4096))
+        return os.pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(write_ahead_log, "write_at", write_at)
+    with rig(tmp_path / "n") as one:
+        one.put("k", 0)
+        assert 0 < len(filled) * 4096 <= MADE_BYTES // 16
+        for number in range(200):
+            one.put("k", number)
+        assert filled == [*range(filled[0], filled[-1] + 1, 4096)]
+        assert filled[-1] > len(written(one.wal())) > MADE_BYTES // 8
+        assert verdict(image(tmp_path / "n", tmp_path / "copy"), one.everything()) == "whole"
 
 
 # -- the high-water mark --------------------------------------------------------------------------------------------
