@@ -298,6 +298,7 @@ def _with_view(
                 return found
     settled = machine.settled
     pairs = machine.copy().items()
+    held: dict[Hashable, Item]
     if prefix:
         held = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
     else:
