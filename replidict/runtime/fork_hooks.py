@@ -121,7 +121,8 @@ def _before_fork() -> None:
     global _paused
     _no_fork.acquire()
     if isinstance(_start_new_thread, BuiltinFunctionType):  # a greenlet can't fork while another one is in SQLite
-        paused = _paused = {threading.get_ident()}
+        paused = {threading.get_ident()}
+        _paused = paused
         for wake in _sqlite_users.copy().values():
             wake()
         _wait_until(lambda: paused.issuperset(_sqlite_users.copy()), FORK_WAIT)
