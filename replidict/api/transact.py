@@ -131,6 +131,8 @@ class Body:
     def must_catch_up(self, is_current: bool) -> bool:
         """Whether the body's reads must be checked, because there is no commit that would do it. `is_current` says
         whether the copy had every write from before the call when the body began."""
+        if is_current and not self.slips:
+            return False
         if self.state.has_writes or not self._reads.has_read:
             return False
         return not is_current or any(key in self._reads.keys for key in self.slips)
@@ -210,7 +212,9 @@ class Attempts:
     _turns: Turns | None = None  # created when it is first needed, which most calls never do
     _body: Body | None = None
     _takes_turns = True
+    _runs = 1
     _slipped_runs = 0
+    _conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
 
     def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
         """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
@@ -221,10 +225,7 @@ class Attempts:
         copy = waiter.copy
         self._copy = copy
         self._clock = copy.clock
-        self._rng = copy.consensus.rng
         self._deadline = self._clock() + seconds
-        self._runs = 1
-        self._conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
         self.waiter = waiter
 
     def __enter__(self) -> Self:
@@ -275,7 +276,7 @@ class Attempts:
 
         Raises `TransactionConflict` if no time or no attempts are left.
         """
-        pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
+        pause = self._copy.consensus.rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
         is_last = self._runs == self._most or self._clock() + pause >= self._deadline
         if body.slips:
             self._report_slip(keys, body, is_last)
