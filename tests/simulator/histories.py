@@ -23,8 +23,9 @@ import random
 import re
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -74,10 +75,10 @@ class Search(NamedTuple):
 
 
 SEARCHES = [
-    *(Search(seed=seed) for seed in range(3)),
-    *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
     Search(steps=3, remounts=0, events=1),
     *(Search(founders=5, steps=3, remounts=0, seed=seed) for seed in range(3)),
+    *(Search(wipes=1, remounts=0, events=1, seed=seed) for seed in range(3)),
+    *(Search(seed=seed) for seed in range(3)),
 ]
 
 
@@ -89,6 +90,7 @@ class Directory:
     disk: Disk
     is_used: bool = False
     keys: Keys = ()
+    committed_terms: dict[int, int] = field(default_factory=dict)  # by index
     known_ids: frozenset[str] = frozenset()
     position: tuple[int, int] = (0, 0)
     details: tuple[object, ...] = ()
@@ -99,6 +101,9 @@ def is_prefix(one: Keys, other: Keys) -> bool:
 
 
 def have_forked(one: Directory, other: Directory) -> bool:
+    """Whether they have different writes. A majority that is gone before anybody writes has forked the log, too."""
+    if any(other.committed_terms.get(index, term) != term for index, term in one.committed_terms.items()):
+        return True
     return not is_prefix(one.keys, other.keys) and not is_prefix(other.keys, one.keys)
 
 
@@ -273,6 +278,8 @@ class Story:
         log = engine.log
         members = engine.state.members
         directory.keys = keys
+        for index in range(log.start.index + 1, engine.state.commit_index + 1):
+            directory.committed_terms[index] = log.term_at(index)
         directory.known_ids = frozenset({*engine.store.member.pins.node_ids.values(), *members.node_ids.values()})
         directory.position = log.last_term, log.last_index
         directory.details = len(engine.roster.witnesses), len(members.all), log.start.index > 0
@@ -298,8 +305,8 @@ class Story:
 
     def _check_progress(self, running: str, writers: str) -> Iterator[str]:
         voters = set(self.names) - self._removed
-        longest = max(self._acknowledged.values(), key=len, default=())
-        if all(is_prefix(keys, longest) for keys in self._acknowledged.values()):
+        every = itertools.chain(*self.directories.values())
+        if not any(have_forked(*pair) for pair in itertools.combinations(every, 2)):
             intact = {name for name in voters & set(running) if len(self.directories[name]) == 1}
             if 2 * len(intact) > len(voters) and not intact <= set(writers):
                 yield "harmed"
@@ -430,10 +437,10 @@ def main() -> None:
                 print(name, *directories[-1].keys)
         return
     has_failed = False
-    for search in SEARCHES:
-        count, failures = run_search(search)
-        print(f"{search}: {len(failures)} of {count} stories fail", *failures, sep="\n    ", flush=True)
-        has_failed = has_failed or bool(failures)
+    with ProcessPoolExecutor(initializer=logging.disable) as pool:
+        for search, (count, failures) in zip(SEARCHES, pool.map(run_search, SEARCHES), strict=True):
+            print(f"{search}: {len(failures)} of {count} stories fail", *failures, sep="\n    ", flush=True)
+            has_failed = has_failed or bool(failures)
     sys.exit(has_failed)
 
 
