@@ -6,8 +6,7 @@ Both are told of each value that the body reads, stores or deletes, and `finish`
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Hashable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any, NamedTuple
@@ -15,7 +14,7 @@ from typing import Any, NamedTuple
 from replidict.calls.arguments import Warned, at_key, program_frame, warn_caller
 from replidict.calls.lost_changes import IMMUTABLE, is_checked, warn_if_changed
 from replidict.calls.value_codec import ValueCodec
-from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, brief
+from replidict.errors import EncodingError, LostChangeWarning, ReplidictError, brief, reraise_signal
 
 USE_WRITEBACK = "To store such changes, give the transaction writeback=True"
 
@@ -69,32 +68,49 @@ class Assignments:
     def __init__(self) -> None:
         self._assigned: dict[int, _Object] = {}  # by id, as this run has first assigned them
         self._changed: dict[int, _Object] = {}  # likewise, those that an earlier run went on to change
-        self._left: dict[int, _Object] = {}  # the same objects, as that run has left them
+        self._found: dict[int, _Object] = {}  # the same objects, as they were at this run's first assignment
         self._reused: list[_Object] = []
 
     def add(self, source: ValueSource, value: Any) -> None:
         """Note an assignment."""
         if id(value) in self._assigned:
             return
+        if not self._assigned:
+            self._look_at_changed()
         self._assigned[id(value)] = _Object(source, value)
-        self._left.pop(id(value), None)
         earlier = self._changed.pop(id(value), None)
         if earlier is not None and earlier.has_changed():  # otherwise the function has reset it
             self._reused.append(earlier)
 
+    def _look_at_changed(self) -> None:
+        for identity, each in self._changed.items():
+            try:
+                data = each.source.codec.encode(each.value, each.source.key)
+            except Exception:  # the program's codec may raise anything
+                reraise_signal()
+            else:
+                self._found[identity] = _Object(each.source._replace(data=data), each.value)
+
     def end_run(self) -> None:
         """Remember what this run has changed after assigning it."""
+        self._found.clear()
         while self._assigned:
             identity, each = self._assigned.popitem()
             if each.has_changed():
                 self._changed[identity] = each
-                with suppress(Exception):  # the program's codec may raise anything
-                    data = each.source.codec.encode(each.value, each.source.key)
-                    self._left[identity] = _Object(each.source._replace(data=data), each.value)
+
+    def _with_reused_part(self) -> Iterator[_Object]:
+        """Yield the changed objects of which this run has assigned a part. That shows if it changes the part again. A
+        run that assigns the same value as the earlier one does not build on its change, though."""
+        assigned = {each.source.data for each in self._assigned.values()}
+        for identity, each in self._changed.items():
+            found = self._found.get(identity)
+            if found is not None and each.source.data not in assigned and found.has_changed():
+                yield each
 
     def check(self) -> None:
-        """Raise `ReplidictError` if a changed object was assigned again. A further change shows that a part was."""
-        for each in chain(self._reused, filter(_Object.has_changed, self._left.values())):
+        """Raise `ReplidictError` if a changed object, or a part of it, was assigned again."""
+        for each in chain(self._reused, self._with_reused_part()):
             raise ReplidictError(
                 f"this transaction's function ran again, and assigned to {brief(each.source.full_key)} an object that "
                 "its earlier run had changed. Assign a copy.deepcopy() of it instead. Nothing was written"

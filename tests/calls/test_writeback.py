@@ -243,6 +243,23 @@ def test_a_retry_may_assign_what_no_earlier_run_has_left_changed(d, function):
     assert d["order"] == {"prices": [100, 5], "tags": []}
 
 
+def number_and_assign(t, order):
+    order["number"] = t["takings"]
+    t["orders"] = [order]
+    t["orders"].append("end")
+
+
+def append_and_number(t, order):
+    t.setdefault("orders", []).append(order)
+    order["number"] = t["takings"]
+
+
+@pytest.mark.parametrize("function", [number_and_assign, append_and_number])
+def test_a_retry_may_change_an_argument_that_an_earlier_run_has_only_put_into_a_new_object(d, function):
+    run_twice(d, function, {})
+    assert d["orders"][0] == {"number": 1}
+
+
 def test_a_coroutine_that_runs_again_for_an_answer_does_not_change_its_argument_twice(tmp_path):
     """Its earlier run was ended in the middle."""
     with alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d:
