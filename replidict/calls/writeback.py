@@ -86,7 +86,7 @@ class Assignments:
         for identity, each in self._changed.items():
             try:
                 data = each.source.codec.encode(each.value, each.source.key)
-            except Exception:  # the program's codec may raise anything
+            except Exception:  # noqa: BLE001 -- the program's codec may raise anything
                 reraise_signal()
             else:
                 self._found[identity] = _Object(each.source._replace(data=data), each.value)
