@@ -312,7 +312,7 @@ class StateMachine(KeyMap):
                 if self._views:  # their readers must know every key that leaves the index
                     for key in keys:
                         self._views.keep(key, self.items[key], self.items[key])
-                self._note((key, self.items[key].key, False) for key in keys)
+                self._note([(key, self.items[key].key, False) for key in keys])  # a list is queued all at once
         return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
@@ -320,7 +320,7 @@ class StateMachine(KeyMap):
         keys = self.hidden
         self.hidden = []
         self.hidden_by = 0
-        self._note((key, self.items[key].key, True) for key in keys if key in self.items)
+        self._note([(key, self.items[key].key, True) for key in keys if key in self.items])  # as in `hide_expired`
         if type(self.readable) is Hiding:
             self.readable = self.items
 

@@ -79,6 +79,28 @@ def test_a_read_shows_one_moment(read: Any, change: Any) -> None:
     assert (found[0], found[-1]) == (after, before)
 
 
+@pytest.mark.parametrize("name", ["count", "page"])
+def test_a_read_sees_all_expired_keys_or_none(name: str) -> None:
+    """That holds at every line while they are being hidden, and shown again."""
+    read = READS[name]
+
+    def hide_and_show() -> None:
+        machine.hide_expired(10)
+        machine._show_hidden()
+
+    machine = _machine()
+    shown = read(machine)
+    machine.hide_expired(10)
+    hidden = read(machine)
+    found = []
+    for point in itertools.count():
+        machine = _machine()
+        if not interrupted(point, hide_and_show, lambda: found.append(read(machine))):  # noqa: B023
+            break
+        assert found[-1] in (shown, hidden)
+    assert hidden in found
+
+
 @pytest.mark.parametrize("name", [name for name in READS if name != "all keys"])
 def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Although another key is added during each access to the index or the map, nothing is listed twice or copied."""
