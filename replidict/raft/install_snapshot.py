@@ -39,9 +39,9 @@ from replidict.raft.fsm import FSM
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState
+from replidict.runtime.fork_hooks import pause_for_fork
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import sqlite_uri
-from replidict.runtime.progress import no_progress
 from replidict.runtime.threads import Background, Call
 from replidict.storage import log, snapshot
 from replidict.storage.atomic_files import private, remove
@@ -431,7 +431,9 @@ class InstallSnapshot:
     def _begin_checking(self, incoming: _Incoming) -> None:
         """Check and load the complete file in the background (rule 3). `tick` installs the result."""
         incoming.file.close()
-        incoming.checking = self._background.submit(snapshot.load, incoming.path, no_progress, Item, self._machine)
+        incoming.checking = self._background.submit(
+            snapshot.load, incoming.path, lambda done: pause_for_fork(), Item, self._machine
+        )
 
     def _postpone(self, peer: Peer, message: SnapshotPiece, error: BaseException) -> None:
         """Handle a failure of this node's own disk or memory: log it, and discard the pieces received so far. After

@@ -82,6 +82,10 @@ def in_forked_child(function: Callable[[], object]) -> None:
 FORK_WAIT = 1.0
 """How long a fork waits for the threads that use SQLite, in seconds (rule 5)."""
 
+BRIEF_PAUSE = 0.05
+"""How long a thread pauses while the fork still waits for another one, in seconds. A node that paused for the whole
+wait would miss its heartbeats."""
+
 _sqlite_users: dict[int, Callable[[], object]] = {}  # for each thread, the function that wakes it
 _paused: set[int] | None = None  # the threads that have paused for the current fork; None if there is no fork
 in_forked_child(_sqlite_users.clear)
@@ -105,9 +109,14 @@ def using_sqlite(wake: Callable[[], object] = lambda: None) -> Iterator[None]:
 def pause_for_fork() -> None:
     """If another thread is about to fork, wait until it has. SQLite's progress handlers may call this, too."""
     paused = _paused
-    if paused is not None and threading.get_ident() not in paused:
-        paused.add(threading.get_ident())
+    if paused is None or threading.get_ident() in paused:
+        return
+    paused.add(threading.get_ident())
+    _wait_until(lambda: _paused is not paused, BRIEF_PAUSE)
+    if paused.issuperset(_sqlite_users.copy()):
         _wait_until(lambda: _paused is not paused, 2 * FORK_WAIT)
+    else:
+        paused.discard(threading.get_ident())
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> None:
@@ -245,6 +254,9 @@ def _hook_uwsgi(uwsgi: Any) -> None:
 
 
 if sys.platform != "win32":  # Windows has no fork
+    # A signal that arrives during a fork is handled in the next hook, which the handler's exception ends. Let that be
+    # an empty hook, or `_no_fork` would stay locked.
+    os.register_at_fork(after_in_parent=lambda: None)
     os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_forked)
 if "uwsgi" in sys.modules:
     _hook_uwsgi(sys.modules["uwsgi"])

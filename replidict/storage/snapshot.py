@@ -216,12 +216,13 @@ def _read(
     """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
         uri = immutable_uri(path)
-        with path.open("rb") as file, connected(uri) as db:
-            number = format_of(db)
-            with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
-                metadata = _check_form(db, path, number)
-            applied: Applied = metadata["applied"]
-            result = read_rows(db, applied)
+        with path.open("rb") as file:
+            with connected(uri) as db:
+                number = format_of(db)
+                with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
+                    metadata = _check_form(db, path, number)
+                applied: Applied = metadata["applied"]
+                result = read_rows(db, applied)
             # Hash the file last, so that the hash also shows damage to rows that have already been read.
             sha256 = hashlib.file_digest(file, "sha256").digest()
             size = file.tell()

@@ -25,7 +25,8 @@ from replidict.storage.atomic_files import connected
 from replidict.storage.directory import Directory
 from replidict.transport import sockets as transport_sockets
 from replidict.transport import unix
-from tests.support.clusters import free_addresses, standing_still
+from tests.support.clusters import free_addresses, standing_still, wait_until
+from tests.support.concurrency import run
 from tests.support.internals import copy_of
 
 
@@ -189,6 +190,38 @@ def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypa
     with standing_still(d), child():
         assert "k" not in d
     d["k"] = 1
+
+
+def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
+    d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a leader would lose its office, for instance to a backup on a slow disk."""
+    monkeypatch.setattr(fork_hooks, "FORK_WAIT", 3600.0)
+    entered = Latch()
+
+    def write_during_the_wait() -> None:
+        with fork_hooks.using_sqlite():
+            entered.set()
+            wait_until(lambda: len(fork_hooks._paused or ()) > 1, "the node has paused")
+            d.set("k", 1, timeout=30)
+
+    writing = CallInThread(write_during_the_wait, "helper")
+    assert entered.wait(60)
+    with child():
+        writing.result(60)
+
+
+def test_a_signal_during_a_fork_leaves_no_lock_held() -> None:
+    """Its handler runs in the first hook after the fork. Other threads must still be able to open sockets."""
+    done = run("""
+import _thread, os, socket, threading
+os.register_at_fork(after_in_parent=_thread.interrupt_main)
+from replidict.runtime.fork_hooks import open_closed_in_child
+if not os.fork():
+    os._exit(0)
+threading.Thread(target=lambda: print(open_closed_in_child(socket.socket, wait=False).close())).start()
+""")
+    assert done.stdout == "None\n", done.stderr
 
 
 def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:
