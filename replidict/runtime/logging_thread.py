@@ -56,17 +56,20 @@ class Logger:
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
 
-    def log(self, level: int, text: str, *arguments: object, error: bool = False) -> None:
-        """Log a line. If `error` is true, include the traceback of the current exception."""
+    def log(self, level: int, text: str, *arguments: object, error: bool = False, name: str = "") -> None:
+        """Log a line. If `error` is true, include the traceback of the current exception. `name` selects another
+        logger, because a node's thread must not look one up: that takes the lock of `logging`."""
         writer = _writers[-1] if _writers else None
         thread = own_thread_name()
         if writer is None or thread is None:
-            self._logger.log(level, text, *arguments, exc_info=error, stacklevel=2)
+            chosen = logging.getLogger(name) if name else self._logger
+            chosen.log(level, text, *arguments, exc_info=error, stacklevel=2)
         elif writer.lines.qsize() < LINES_MAX:
             frame = sys._getframe(1)
             what = sys.exc_info() if error else None
             code = frame.f_code
-            record = self._logger.name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
+            name = name or self._logger.name
+            record = name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
             writer.lines.put(_Line(time.time(), threading.get_ident(), thread, record))
         else:
             writer.dropped += 1
@@ -209,7 +212,7 @@ class LogThrottle:
         minute.module = sys._getframe(1).f_globals["__name__"]
         if minute.lines < most:
             minute.lines += 1
-            Logger(minute.module).log(level, "%s: %s", self._me, text)
+            logger.log(level, "%s: %s", self._me, text, name=minute.module)
         else:
             minute.left_out += 1
 
@@ -224,4 +227,4 @@ class LogThrottle:
         minute = self._counts.pop(known, None)
         if minute is not None and minute.left_out:
             text = "%s: %d more like that about %s within a minute"
-            Logger(minute.module).log(level, text, self._me, minute.left_out, key)
+            logger.log(level, text, self._me, minute.left_out, key, name=minute.module)

@@ -4,6 +4,7 @@ each pair."""
 from __future__ import annotations
 
 import errno
+import logging
 import random
 import select
 import socket
@@ -22,11 +23,13 @@ from replidict.messages import peer_messages
 from replidict.messages.peer_messages import Message, Propose, TimeoutNow
 from replidict.runtime import logging_thread
 from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.threads import OWN_THREADS, CallInThread
 from replidict.security import Mode, security_for
 from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING
 from replidict.transport.sockets import SEND_QUEUE_BYTES, connected
+from tests.support.clusters import wait_until
 from tests.support.platforms import needs_many_loopbacks
 from tests.support.wire import MODES
 from tests.support.wire_nets import (
@@ -546,3 +549,17 @@ def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -
     assert len(throttle._counts) == logging_thread.KEYS_MAX + 1 == len(warnings(caplog))
     throttle.tick(3000.0)
     assert throttle._counts == {} and "1023 more like that about other hosts" in caplog.text
+
+
+def test_a_throttled_line_does_not_wait_for_the_lock_of_logging(caplog: pytest.LogCaptureFixture) -> None:
+    """`dictConfig` holds that lock while it creates handlers, which may use the dict. The line still gets the logger of
+    the module that wrote it."""
+    writer = logging_thread.LogWriter()
+    writer.start()
+    try:
+        with logging._lock:  # type: ignore[attr-defined]
+            CallInThread(lambda: LogThrottle("me").log("h1", 0.0, "bad"), f"{OWN_THREADS}node").result(20)
+        wait_until(lambda: (__name__, logging.WARNING, "me: bad") in caplog.record_tuples, "the line is written")
+    finally:
+        writer.finish()
+        writer.join()
