@@ -424,7 +424,10 @@ _CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import
 def reraise_signal() -> None:
     """If the exception that is being handled comes from a signal handler, raise what the handler has raised."""
     if (error := from_signal(sys.exception())) is not None:
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # a reference cycle would keep the interrupted frames alive, and their files open
 
 
 class ignoring(suppress):

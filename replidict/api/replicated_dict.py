@@ -240,16 +240,23 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         )
         open_here = opener(settings, codec, source)
         prefixes = prefixes_to_copy(copy)
-        if share:
-            runner: Runner = AttachedRunner(path, settings, codec, options, seconds, source, prefixes)
-        elif prefixes is None:
-            runner = open_here(self._locked(path))
-        else:
+        if prefixes is not None and not share:
             raise ValueError(
                 f"copy={brief(copy)} needs share=True or connect(), because a node that runs in this process has all "
                 "keys"
             )
-        self._use(DictCore.owning(runner, codec, options, seconds))
+        runner: Runner | None = None
+        try:
+            if share:
+                runner = AttachedRunner(path, settings, codec, options, seconds, source, prefixes)
+            else:
+                runner = open_here(self._locked(path))
+            self._use(DictCore.owning(runner, codec, options, seconds))
+        except BaseException:
+            if runner is not None:
+                runner.close()
+            reraise_signal()  # it may have been taken for an error of the disk
+            raise
 
     @classmethod
     def attach(

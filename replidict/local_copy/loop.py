@@ -102,7 +102,7 @@ class CopyThread(OwnThread):
         self._ending = ending
         self._ended = ended
         self._check = check
-        self._stopping = False
+        self.stopping = False
         self._abandoned = False
         self.turns = 0
         """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
@@ -117,12 +117,12 @@ class CopyThread(OwnThread):
 
     def end_unstarted(self) -> None:
         """Stop a node whose thread was never started."""
-        self._stopping = True
+        self.stopping = True
         self._run_node()
 
     def stop(self) -> None:
         """Stop the node. Idempotent."""
-        self._stopping = True
+        self.stopping = True
         self._waker.sleeping = True  # makes the next `wake` write to the pipe
         self._waker.wake()
 
@@ -155,7 +155,7 @@ class CopyThread(OwnThread):
     def _step_until_it_ends(self) -> ReplidictError:
         consensus = self._copy.consensus
         try:
-            while not (self._stopping or self._abandoned):
+            while not (self.stopping or self._abandoned):
                 try:
                     self._step_until_stopped()
                 except FilesLostError as error:
@@ -176,7 +176,7 @@ class CopyThread(OwnThread):
         gil = self._copy.gil
         poll = copy.consensus.poller.poll
         check_at = -inf
-        while not self._stopping:
+        while not self.stopping:
             self.turns += 1
             # Set this before checking for work, so that work that is queued after the check wakes this thread.
             waker.sleeping = True

@@ -227,10 +227,10 @@ class ThreadRunner:
     def close_unreferenced(self) -> None:
         """Close the dict if the program has not done so. Called when the dict is no longer referenced, and when the
         interpreter exits."""
-        if self._closing:
+        if self._thread.stopping:
             return
         try:
-            if self._thread.begun:
+            if self._thread.begun and not self._closing:  # an exception may have interrupted `close`
                 text = f"a ReplicatedDict in {self._name!r} was not closed: use `with`, or call close()"
                 warnings.warn(text, ResourceWarning, stacklevel=2)
         finally:

@@ -29,7 +29,7 @@ from operator import attrgetter
 
 from typing_extensions import override
 
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import ReplidictError, StorageError, ignoring, reraise_signal
 from replidict.messages.peer_messages import Entry
 from replidict.node.backups import Automatic
 from replidict.node.environment import Environment
@@ -97,6 +97,7 @@ class LocalHistory(LogKeeper):
         try:
             self._load()
         except OSError as error:
+            reraise_signal()
             self._complain(describe_error(error))
 
     def _load(self) -> None:
@@ -344,7 +345,7 @@ class LocalHistory(LogKeeper):
                 reached = file.last
             elif file.last <= max(indexes, default=0):
                 self._drop([(file, size)])
-        with suppress(OSError):
+        with ignoring(OSError):
             for other in self._folder.path.parent.iterdir():
                 if other != self._folder.path:
                     shutil.rmtree(other, ignore_errors=True)

@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
+from replidict.errors import ignoring
+
 UNUSED_ADDRESSES = 512 * 1024 * 1024
 """The part of a limit on the address space that is assumed to hold no data, in bytes, but at most half of it. The C
 library reserves 64 MiB for each thread."""
@@ -31,7 +33,7 @@ def memory_left() -> int | None:
     as it is outside Linux. What other processes use doesn't count."""
     left = None
     if sys.platform == "linux":
-        with suppress(OSError):  # for instance because no descriptor is left
+        with ignoring(OSError):  # for instance because no descriptor is left
             pages = Path("/proc/self/statm").read_bytes().split()
             _, resident, of_files, _, _, data, _ = (int(each) * resource.getpagesize() for each in pages)
             used = [
@@ -74,7 +76,7 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
         below = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
         for group in (below, *below.parents):
             for name in _LIMIT_FILES[kind]:
-                with suppress(OSError, ValueError):  # the file is absent, or says "max"
+                with ignoring(OSError, ValueError):  # the file is absent, or says "max"
                     yield int((top / group / name).read_text())
 
 
@@ -111,7 +113,7 @@ else:
     import resource
 
     def _resident_limits() -> Iterator[int]:
-        with suppress(OSError, ValueError):
+        with ignoring(OSError, ValueError):
             yield os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         yield from cgroup_limits()
         if sys.maxsize < 2**32:

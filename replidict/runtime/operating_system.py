@@ -22,13 +22,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from io import FileIO
 from math import inf
 from pathlib import Path
 from urllib.parse import unquote
 
+from replidict.errors import ignoring
 from replidict.runtime import nonblocking
 
 if sys.platform == "win32":
@@ -249,7 +250,7 @@ def share_range(descriptor: int, start: int, length: int, *, held: bool = True) 
     closes another descriptor of the file. Does nothing if the system or the file system has no such locks."""
     if sys.platform != "win32":
         kind = fcntl.F_RDLCK if held else fcntl.F_UNLCK
-        with suppress(OSError):
+        with ignoring(OSError):
             if sys.platform == "darwin":
                 fcntl.fcntl(descriptor, _MACOS_OFD_SETLK, struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET))
             elif sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
@@ -369,7 +370,7 @@ def listen_alone(sock: socket.socket) -> None:
 def unacknowledged_bytes(sock: socket.socket) -> int:
     """Return how many bytes a TCP socket has accepted that have not reached the other machine, or 0 if the system
     doesn't tell."""
-    with suppress(OSError):
+    with ignoring(OSError):
         if sys.platform == "linux":
             return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         if sys.platform == "darwin":

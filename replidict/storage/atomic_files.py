@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, ignoring
 from replidict.runtime.fork_hooks import using_sqlite
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import BINARY, sqlite_uri, sync
@@ -70,7 +70,7 @@ def _publish(temporary: Path, target: Path) -> None:
 
 def remove(path: Path) -> None:
     """Remove a file if it exists. Errors are ignored."""
-    with suppress(OSError):
+    with ignoring(OSError):
         path.unlink()
 
 

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from typing_extensions import override
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, reraise_signal
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import FSYNC_STOPS_IN_CACHE, path_in_url, sqlite_uri, sync
 from replidict.storage import atomic_files, disk_space, high_water_mark, schema
@@ -274,6 +274,7 @@ def refusing(file: Path, means_damage: Callable[[BaseException], bool] = is_dama
     try:
         yield
     except FAILURES as error:
+        reraise_signal()
         if means_damage(error):
             raise damaged(file, f"can't be opened: {error}") from error
         raise StorageError(f"{file}: can't be opened: {error}. {_advice(file.parent)}") from error

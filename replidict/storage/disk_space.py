@@ -9,10 +9,11 @@ import sqlite3
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 
+from replidict.errors import ignoring, reraise_signal
 from replidict.runtime.operating_system import BINARY, allocate
 from replidict.storage.damage import is_io_error
 
@@ -130,7 +131,7 @@ class DiskSpace:
         """Allocate the tail, if the node needs one and the disk has room. A checkpoint cuts it off."""
         if self._descriptor is None or self._file is None or self.nearly_full:
             return
-        with suppress(OSError):
+        with ignoring(OSError):
             if sys.platform == "linux" and has_reserve_for_others(self._file.parent):
                 pages, _, page_bytes = count_pages(self._db)
                 size = os.fstat(self._descriptor).st_size
@@ -141,7 +142,7 @@ class DiskSpace:
         """Give the tail's space back to the disk. Call this only after a complete checkpoint."""
         if self._descriptor is not None and self.pages_left() > 0:
             pages, _, page_bytes = count_pages(self._db)
-            with suppress(OSError):
+            with ignoring(OSError):
                 os.ftruncate(self._descriptor, pages * page_bytes)
 
     def hold_ballast(self) -> None:
@@ -173,6 +174,7 @@ def _unless_out_of_reach() -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        reraise_signal()
         if is_io_error(error):
             raise
 
@@ -305,14 +307,14 @@ def resize_ballast(directory: Path, wanted: int) -> int:
     held = ballast_size(directory)
     if wanted <= held <= 2 * wanted:
         return held
-    with suppress(OSError):
+    with ignoring(OSError):
         descriptor = os.open(directory / BALLAST, os.O_RDWR | os.O_CREAT | BINARY, 0o600)
         try:
             os.ftruncate(descriptor, min(held, wanted))
             # Other programs take whatever is left. But the file system may need a few blocks for its own records.
             available = held + shutil.disk_usage(directory).free
             for left in range(0, 5 * BLOCK, BLOCK):
-                with suppress(OSError):
+                with ignoring(OSError):
                     if (possible := min(wanted, available - left)) > held:
                         allocate(descriptor, possible)
                     break
@@ -323,5 +325,5 @@ def resize_ballast(directory: Path, wanted: int) -> int:
 
 def release_ballast(directory: Path) -> None:
     """Give the ballast's space back to the disk."""
-    with suppress(OSError):
+    with ignoring(OSError):
         os.truncate(directory / BALLAST, 0)

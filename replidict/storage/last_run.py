@@ -23,12 +23,12 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Callable
-from contextlib import suppress
 from math import ceil, floor
 from pathlib import Path
 
 import msgspec
 
+from replidict.errors import ignoring, reraise_signal
 from replidict.options import Options
 from replidict.runtime.operating_system import BINARY
 from replidict.storage.store import Store
@@ -173,8 +173,9 @@ class LastRun:
             finally:
                 os.close(descriptor)
         except OSError:
-            with suppress(OSError):  # if this fails, too, the node can't store any more entries either
+            with ignoring(OSError):  # if this fails, too, the node can't store any more entries either
                 self._path.unlink()
+            reraise_signal()
 
 
 def limits_of(directory: Path) -> dict[str, int | None]:
@@ -185,7 +186,7 @@ def limits_of(directory: Path) -> dict[str, int | None]:
 
 
 def _read(path: Path) -> _RunRecord | None:
-    with suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
+    with ignoring(OSError, msgspec.DecodeError), path.open("rb") as file:
         checksum = file.read(4)
         data = file.read(SIZE)
         if checksum == zlib.crc32(data).to_bytes(4):

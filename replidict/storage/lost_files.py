@@ -23,10 +23,10 @@ import struct
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
-from replidict.errors import StorageError
+from replidict.errors import StorageError, ignoring
 from replidict.runtime.fork_hooks import closed_in_child
 from replidict.runtime.nonblocking import NO_SIGPIPE
 from replidict.runtime.operating_system import user_id
@@ -100,7 +100,7 @@ class PathListener:
     def listen(self) -> None:
         """Start listening if possible. The name may still belong to a previous node, so call this regularly."""
         if sys.platform == "linux" and self._socket is None:
-            with suppress(OSError):
+            with ignoring(OSError):
                 sock = closed_in_child(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
                 try:
                     sock.setblocking(False)
@@ -120,7 +120,7 @@ class PathListener:
         except OSError:
             self.close()  # out of descriptors: the poller would report this connection again and again
             return
-        with closing(sock), suppress(OSError):
+        with closing(sock), ignoring(OSError):
             sock.setblocking(False)
             try:
                 self._check()
@@ -141,7 +141,7 @@ class PathListener:
 def refuse_if_lost(directory: Path) -> None:
     """Raise `StorageError` if a node that has lost its files still runs at this path (rule 3)."""
     if sys.platform == "linux":
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        with ignoring(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             sock.settimeout(ANSWER_WITHIN)
             sock.connect(_socket_name(directory))
             if _is_same_user(sock) and (why := sock.recv(16 * 1024)):
@@ -151,7 +151,7 @@ def refuse_if_lost(directory: Path) -> None:
 def _socket_name(directory: Path) -> bytes:
     """Return the abstract address for a directory. In another mount namespace, the same path is another directory."""
     namespace = ""
-    with suppress(OSError):
+    with ignoring(OSError):
         namespace = os.readlink("/proc/self/ns/mnt")
     identity = os.fsencode(f"{namespace} {user_id()} {os.path.realpath(directory)}")
     return b"\0replidict-" + hashlib.sha256(identity).hexdigest().encode()

@@ -56,7 +56,7 @@ from io import FileIO
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from replidict.errors import InUseError, StorageError
+from replidict.errors import InUseError, StorageError, ignoring
 from replidict.runtime.fork_hooks import in_forked_child, open_closed_in_child
 from replidict.runtime.long_work import keep_alive
 from replidict.runtime.operating_system import (
@@ -504,7 +504,7 @@ class WriteAheadLog:
         start = max(self._filled, end + -end % _ZEROS)
         self._filled = start + LOOK_EVERY
         zeros = bytes(_ZEROS)
-        with suppress(OSError):  # commits are only slower without the zeros
+        with ignoring(OSError):  # commits are only slower without the zeros
             for offset in range(start, self._filled, _ZEROS):
                 if read_at(self._log.fileno(), _ZEROS, offset) == zeros:  # never change the log's content or size
                     write_at(self._log.fileno(), zeros, offset)

@@ -1,11 +1,13 @@
 """An exception that a signal handler raises in the middle of a call reaches the program, as a time limit must."""
 
 import dis
+import gc
 import json
 import os
 import random
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -17,6 +19,7 @@ import pytest
 
 from replidict import DecodingError, EncodingError, ReplicatedDict
 from replidict.errors import from_signal
+from replidict.local_copy.runner import ThreadRunner
 from tests.support.clusters import QUICK, alone
 from tests.support.every_call import USES, administration, blocking, name, transactions
 from tests.support.line_interrupts import PACKAGE
@@ -139,6 +142,36 @@ def test_every_call_passes_the_exception_on(tmp_path, kind):
 def test_so_do_calls_with_a_custom_codec(tmp_path, use):
     with ReplicatedDict(tmp_path, codec=JsonCodec(), options=FAST, timeout=60) as d:
         interrupt(d, use, "LabelledCodec")
+
+
+def first_place(places, function):
+    return next(each for each in places if each[0].co_qualname == function)
+
+
+@pytest.mark.parametrize(
+    "function", ["DirectoryLock._hold", "DiskSpace._adjust_ballast", "stuck_after", "DictCore.owning"]
+)
+def test_so_does_opening(tmp_path, function):
+    """The exception is not taken for an error of the disk, and the directory is released."""
+
+    def work():
+        ReplicatedDict(tmp_path, options=FAST, timeout=60).close()
+
+    work()
+    place = first_place(places_in(work), function)
+    with pytest.raises(TimeLimit):
+        places_in(work, place)
+    work()
+
+
+def test_a_dict_whose_closing_was_interrupted_is_closed_with_its_last_reference(tmp_path):
+    d = ReplicatedDict(tmp_path, options=FAST, timeout=60)
+    with patch.object(ThreadRunner, "_revoke", side_effect=TimeLimit), suppress(TimeLimit):
+        d.close()
+    del d
+    gc.collect()
+    with ReplicatedDict(tmp_path, options=FAST, timeout=60) as again:
+        assert len(again) == 0
 
 
 def test_only_a_codecs_own_errors_are_wrapped(tmp_path):

@@ -183,10 +183,11 @@ class NodeRunner(ThreadRunner, ProgramListener):
                 note_archive(directory.path, settings.archive)
             self._add_helpers(settings, source)
             self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
+            cleanup.callback(self._path_listener.close)
+            self._stuck_after = watchdog.stuck_after(options)
+            self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._thread.sample(), clock())
+            self._prepare()
             cleanup.pop_all()
-        self._stuck_after = watchdog.stuck_after(options)
-        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._thread.sample(), clock())
-        self._prepare()
         try:
             if not workers_will_be_forked():
                 self._start()
