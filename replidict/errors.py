@@ -406,7 +406,8 @@ def from_signal(error: BaseException | None) -> BaseException | None:
 
 
 def _is_handler(frame: FrameType, caller: FrameType) -> bool:
-    """A handler is recognized by its argument, the frame that it has interrupted. It may no longer be installed."""
+    """A handler is recognized by its arguments: a number, and the frame that it has interrupted. It may no longer be
+    installed."""
     code = frame.f_code
     variables = frame.f_locals
     names = code.co_varnames[: code.co_argcount + bool(code.co_flags & _CO_VARARGS)]
@@ -415,7 +416,7 @@ def _is_handler(frame: FrameType, caller: FrameType) -> bool:
     arguments = [variables[name] for name in names]
     if code.co_flags & _CO_VARARGS and type(arguments[-1]) is tuple:
         arguments += arguments.pop()
-    return any(each is caller for each in arguments)
+    return any(isinstance(number, int) and each is caller for number, each in pairwise(arguments))
 
 
 _CO_VARARGS: Final = 4  # as in `inspect`, which is slow to import
