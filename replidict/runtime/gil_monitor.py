@@ -15,7 +15,8 @@ Rules:
 6. An event loop that is never idle *starves* other threads. It releases the GIL between its steps, which wakes a
    waiting thread, but takes it back before that thread runs. The thread then starts a new switch interval, so it never
    asks for a switch. Only an interval that is shorter than a step helps. It applies with or without calls, since
-   heartbeats and leases starve, too. Such futile wakeups can be counted only on Linux.
+   heartbeats and leases starve, too. Such futile wakeups can be counted only on Linux. Several threads that take
+   turns cause them as well, but they starve nobody, and that interval would halve their throughput.
 
 Code that saves the interval and sets it again later may have saved the lowered value, which then counts as the
 program's own. Nothing changes under gevent, or on a free-threaded build. The default of 1 ms is a compromise: 0.2 ms
@@ -37,7 +38,7 @@ from replidict.options import SHORTEST_SWITCH_INTERVAL
 from replidict.runtime import nonblocking
 from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.gil import HAS_GIL
-from replidict.runtime.operating_system import count_wakeups
+from replidict.runtime.operating_system import count_wakeups, thread_times
 from replidict.runtime.threads import clock
 
 SAMPLE_EVERY = 0.1
@@ -71,7 +72,10 @@ FUTILE_WAKEUPS = 20
 """A thread starves if it is woken this often in vain during one wait for the GIL (rule 6)..."""
 
 STARVED_WAIT = 0.01
-"""... and that wait takes at least this many seconds."""
+"""... that wait takes at least this many seconds..."""
+
+LOOP_SHARE = 0.75
+"""... and a single thread has used at least this share of the process's CPU time."""
 
 STARVED_INTERVAL = 0.00005
 """The switch interval while threads would starve, in seconds."""
@@ -195,6 +199,12 @@ def starvation_check(seconds: float) -> Callable[[], None]:
     wakes_at = clock() + seconds
     wakeups_before = count_wakeups()
     interval_before = sys.getswitchinterval()
+    total_before = process_time()
+    times_before = thread_times()
+
+    def has_one_busy_thread() -> bool:
+        used = [time - times_before.get(thread, 0.0) for thread, time in thread_times().items()]
+        return max(used, default=0.0) >= LOOP_SHARE * (process_time() - total_before)
 
     def check() -> None:
         global _starved_until
@@ -202,7 +212,7 @@ def starvation_check(seconds: float) -> Callable[[], None]:
         interval = max(min(interval_before, sys.getswitchinterval()), SHORTEST_SWITCH_INTERVAL)
         timeouts = wait / interval  # a waiting thread also wakes up after each interval
         futile_wakeups = count_wakeups() - wakeups_before - timeouts
-        if wait >= STARVED_WAIT and futile_wakeups >= FUTILE_WAKEUPS:
+        if wait >= STARVED_WAIT and futile_wakeups >= FUTILE_WAKEUPS and has_one_busy_thread():
             with _lock:
                 _starved_until = clock() + STARVED_LINGER
                 _adjust_interval()

@@ -151,6 +151,18 @@ def count_wakeups() -> int:
     return 0
 
 
+def thread_times() -> dict[int, float]:
+    """Return the CPU time of each of the program's threads, by native id. It is empty except on Linux."""
+    times = {}
+    if sys.platform == "linux":
+        for native_id in filter(None, (thread.native_id for thread in threading.enumerate())):
+            # This is what `pthread_getcpuclockid` returns, but that may crash if the thread has just ended.
+            clock_id = (~native_id << 3) | 6
+            with ignoring(OSError):
+                times[native_id] = time.clock_gettime(clock_id)
+    return times
+
+
 def signal_self(number: int) -> None:
     """Have this process handle a signal, as if another one had sent it."""
     if sys.platform == "win32":

@@ -194,11 +194,14 @@ def test_an_event_loop_that_is_never_idle_lowers_it_without_calls(tmp_path):
     assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
-def starve(monkeypatch):
-    """Report a long wait for the GIL with many futile wakeups."""
+def starve(monkeypatch, busy_threads=1):
+    """Report a long wait for the GIL with many futile wakeups, during which some threads have computed."""
     me = threading.get_ident()
     check = gil_monitor.starvation_check(-0.1)
+    total = time.process_time() + 1000
     with monkeypatch.context() as patch:
+        patch.setattr(gil_monitor, "process_time", lambda: total)
+        patch.setattr(gil_monitor, "thread_times", lambda: dict.fromkeys(range(-busy_threads, 0), 1000 / busy_threads))
         patch.setattr(gil_monitor, "count_wakeups", lambda: 10**12 * (threading.get_ident() == me))
         check()
 
@@ -211,6 +214,13 @@ def test_the_interval_for_starvation_ends_although_calls_go_on(d, for_ever, monk
         starve(monkeypatch)
         write_until(d, is_lowered, "the interval for calls applies again")
     assert changes == [0.001, STARVED_INTERVAL, 0.001]
+
+
+def test_threads_that_take_turns_are_not_taken_for_an_event_loop(d, monkeypatch, changes):
+    """The short interval would halve their throughput."""
+    d["k"] = 1
+    starve(monkeypatch, busy_threads=2)
+    assert STARVED_INTERVAL not in changes
 
 
 @pytest.mark.parametrize(("own", "option"), [(0.004, 0.001), (DEFAULT_INTERVAL, None)])
