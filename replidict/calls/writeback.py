@@ -102,9 +102,13 @@ class Assignments:
     def _with_reused_part(self) -> Iterator[_Object]:
         """Yield the changed objects of which this run has assigned a part. That shows if it changes the part again. A
         run that assigns the same value as the earlier one does not build on its change, though."""
-        assigned = {each.source.data for each in self._assigned.values()}
+        by_key: dict[Hashable, set[bytes]] = {}
+        for each in self._assigned.values():
+            by_key.setdefault(each.source.full_key, set()).add(each.source.data)
+        under_any_key = {each.source.data for each in self._assigned.values()}
         for identity, each in self._changed.items():
             found = self._found.get(identity)
+            assigned = by_key.get(each.source.full_key, under_any_key)  # this run may have chosen another key
             if found is not None and each.source.data not in assigned and found.has_changed():
                 yield each
 

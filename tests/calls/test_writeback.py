@@ -243,6 +243,16 @@ def test_a_retry_may_assign_what_no_earlier_run_has_left_changed(d, function):
     assert d["order"] == {"prices": [100, 5], "tags": []}
 
 
+def test_an_equal_value_under_another_key_does_not_hide_a_reused_part(d):
+    def function(t, tags):
+        t["order"] = {"tags": tags}
+        t["next order"] = {"tags": []}
+        t["order"]["tags"].append("paid")
+
+    with pytest.raises(ReplidictError, match="ran again"):
+        run_twice(d, function, [])
+
+
 def number_and_assign(t, order):
     order["number"] = t["takings"]
     t["orders"] = [order]
