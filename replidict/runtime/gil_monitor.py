@@ -200,7 +200,7 @@ def starvation_check(seconds: float) -> Callable[[], None]:
     wakeups_before = count_wakeups()
     interval_before = sys.getswitchinterval()
     total_before = process_time()
-    times_before = thread_times()
+    times_before = thread_times() if _wanted else {}  # not under gevent, which may have thousands of threads
 
     def has_one_busy_thread() -> bool:
         used = [time - times_before.get(thread, 0.0) for thread, time in thread_times().items()]
