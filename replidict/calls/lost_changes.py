@@ -269,7 +269,7 @@ def _is_calling(frame: FrameType, method: str) -> bool:
         return method == "__getitem__"
     # In the source, a call begins where the expression for its method does.
     start = attrgetter("positions.lineno", "positions.col_offset")
-    attributes = [each for each in earlier if each.opname in ("LOAD_ATTR", "LOAD_METHOD")]
+    attributes = [each for each in earlier if each.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")]
     return any(each.argval == method and start(each) == start(running) for each in attributes)
 
 

@@ -250,6 +250,19 @@ def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
         assert d["n"] == 1
 
 
+def test_a_read_through_super_is_checked(tmp_path):
+    """Python 3.12 has an instruction of its own for that."""
+
+    class Carts(ReplicatedDict):
+        def add_tea(self):
+            super().get("cart").append("tea")
+
+    with Carts(tmp_path / "d", options=QUICK) as d:
+        d["cart"] = []
+        with pytest.warns(LostChangeWarning):
+            d.add_tea()
+
+
 def test_a_read_needs_no_python_caller(d):
     """A thread of an extension module has none. Nor has this one, which only runs built-in functions."""
     found = []

@@ -139,7 +139,7 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", DONE)
 def test_example(name: str, tmp_path: Path) -> None:
-    """The example runs without a warning, prints the expected last line, and leaves nothing behind."""
+    """The example ends with the expected line, apart from log lines about a lost peer, and leaves nothing behind."""
     output = output_of(name, tmp_path, timeout=60)
     printed = [line for line in output.splitlines() if ": no connection to " not in line]  # logged at any time
     assert re.fullmatch(DONE[name], printed[-1]), output
