@@ -161,8 +161,8 @@ class TimeoutNow(_Message, frozen=True, tag=5):
     """Leadership transfer (thesis 3.10): start an election immediately."""
 
 
-class SnapshotPiece(_Message, frozen=True, tag=6):
-    """The InstallSnapshot message of the Raft paper (figure 13). It contains a piece of a SQLite file with the state at
+class SnapshotChunk(_Message, frozen=True, tag=6):
+    """The InstallSnapshot message of the Raft paper (figure 13). It contains a chunk of a SQLite file with the state at
     `last_index`."""
 
     last_index: Number
@@ -174,13 +174,13 @@ class SnapshotPiece(_Message, frozen=True, tag=6):
     data: bytes
 
     def __post_init__(self) -> None:
-        """Refuse a piece that extends beyond the end of the file."""
+        """Refuse a chunk that extends beyond the end of the file."""
         if self.offset + len(self.data) > self.total_bytes:
-            raise ValueError(f"a piece up to {self.offset + len(self.data)} of a file of {self.total_bytes} bytes")
+            raise ValueError(f"a chunk up to {self.offset + len(self.data)} of a file of {self.total_bytes} bytes")
 
 
 class SnapshotReply(_Message, frozen=True, tag=7):
-    """Answer to `SnapshotPiece`. `offset` is where the next piece must begin. `installed` is true once the follower has
+    """Answer to `SnapshotChunk`. `offset` is where the next chunk must begin. `installed` is true once the follower has
     the state of the snapshot on disk."""
 
     snapshot_id: Name
@@ -437,7 +437,7 @@ Message = (
     | AppendEntries
     | AppendReply
     | TimeoutNow
-    | SnapshotPiece
+    | SnapshotChunk
     | SnapshotReply
     | Propose
     | ProposeRefused

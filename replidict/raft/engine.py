@@ -159,7 +159,7 @@ class Engine:
             msg.AppendEntries: self.follower.on_append_entries,
             msg.AppendReply: self.replication.on_append_reply,
             msg.CommitTo: self.follower.on_commit_to,
-            msg.SnapshotPiece: self.snapshots.on_snapshot_piece,
+            msg.SnapshotChunk: self.snapshots.on_snapshot_chunk,
             msg.SnapshotReply: self.snapshots.on_snapshot_reply,
             msg.ConfirmLeader: self.read_index.on_confirm_leader,
             msg.LeaderConfirmed: self.read_index.on_leader_confirmed,
@@ -468,7 +468,7 @@ class Engine:
         peer.on_connected()
         self.outbox.send(peer, self._announcement())  # first, because the roster decides whether the peer reads on
         if self.state.is_leader:
-            # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
+            # Let the peer know its leader at once: the first entries or snapshot chunks may take long to arrive.
             self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
         self.snapshots.reconnected(peer)
 

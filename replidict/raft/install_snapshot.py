@@ -2,7 +2,7 @@
 
 Rules:
 
-1. The leader creates a SQLite file in the background. It sends the file in pieces, a few at a time, so that sending
+1. The leader creates a SQLite file in the background. It sends the file in chunks, a few at a time, so that sending
    does not hold up heartbeats, writes or other followers.
 2. The leader keeps the log entries after the snapshot until the follower has caught up. Their size is capped (see
    `CATCH_UP`), because a follower never catches up if it is slower than the writers or has no room for the snapshot.
@@ -32,7 +32,7 @@ from typing import BinaryIO
 from replidict.errors import StorageError
 from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item
-from replidict.messages.peer_messages import SnapshotPiece, SnapshotReply
+from replidict.messages.peer_messages import SnapshotChunk, SnapshotReply
 from replidict.raft.divergence import check_snapshot
 from replidict.raft.elections import Elections
 from replidict.raft.fsm import FSM
@@ -51,11 +51,11 @@ from replidict.storage.snapshot import Snapshot
 
 logger = Logger(__name__)
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """How many bytes of a snapshot one message contains."""
 
-WINDOW_PIECES = 4
-"""How many pieces may be in flight to one follower."""
+WINDOW_CHUNKS = 4
+"""How many chunks may be in flight to one follower."""
 
 RETRY_PAUSE = 5.0
 """The retry delay after an I/O error, in seconds. It applies both to creating a snapshot and to requesting one."""
@@ -114,8 +114,8 @@ class InstallSnapshot:
         self._file: BinaryIO | None = None
         # Follower:
         self._incoming: _Incoming | None = None
-        # The leader and the latest piece that it sent. Set only while waiting to retry after an I/O error (rule 5).
-        self._postponed: tuple[Peer, SnapshotPiece] | None = None
+        # The leader and the latest chunk that it sent. Set only while waiting to retry after an I/O error (rule 5).
+        self._postponed: tuple[Peer, SnapshotChunk] | None = None
         self.installed = 0
         """How many snapshots this node has installed."""
         tidy(self._directory)
@@ -133,7 +133,7 @@ class InstallSnapshot:
         peer.progress.snapshot_sending = _id_of(current)
         peer.progress.snapshot_offset = 0
         peer.progress.snapshot_acked = 0
-        self._send_pieces(peer)
+        self._send_chunks(peer)
 
     def _make(self) -> None:
         """Start creating a snapshot in the background, unless that has begun already or has just failed."""
@@ -253,8 +253,8 @@ class InstallSnapshot:
         # The peer may just be busy installing the snapshot. So it gets at least as much time as had passed, when it
         # last answered, since the leader began to create the snapshot.
         time_to_send = peer.heard_at - self._began
-        patience = max(GIVE_UP_AFTER * state.options.election_timeout, time_to_send)
-        return state.clock() - peer.heard_at > patience
+        timeout = max(GIVE_UP_AFTER * state.options.election_timeout, time_to_send)
+        return state.clock() - peer.heard_at > timeout
 
     def _drop_current(self) -> None:
         """Delete the current snapshot, and stop keeping the log for it."""
@@ -267,19 +267,19 @@ class InstallSnapshot:
             self._current = None
 
     def reconnected(self, peer: Peer) -> None:
-        """Send unacknowledged pieces again: they may have been lost with the connection."""
+        """Send unacknowledged chunks again: they may have been lost with the connection."""
         if peer.progress.snapshot_sending is not None:
             peer.progress.snapshot_offset = peer.progress.snapshot_acked
-            self._send_pieces(peer)
+            self._send_chunks(peer)
 
     def on_append_reply(self, peer: Peer) -> None:
-        """Called when the peer has acknowledged an `AppendEntries`. If no pieces are in flight, send the next ones:
+        """Called when the peer has acknowledged an `AppendEntries`. If no chunks are in flight, send the next ones:
         sending may have stopped because the peer's send queue was full."""
         if peer.progress.snapshot_offset == peer.progress.snapshot_acked:
-            self._send_pieces(peer)
+            self._send_chunks(peer)
 
-    def _send_pieces(self, peer: Peer) -> None:
-        """Send a peer the next pieces of the snapshot, until `WINDOW_PIECES` are unacknowledged or its send queue is
+    def _send_chunks(self, peer: Peer) -> None:
+        """Send a peer the next chunks of the snapshot, until `WINDOW_CHUNKS` are unacknowledged or its send queue is
         full. If the file can't be read, the snapshot is given up."""
         current = self._current
         file = self._file
@@ -287,14 +287,14 @@ class InstallSnapshot:
         if current is None or file is None or progress.snapshot_sending != _id_of(current):
             progress.snapshot_sending = None  # the snapshot that it was getting has been dropped
             return
-        window_end = min(progress.snapshot_acked + WINDOW_PIECES * PIECE_BYTES, current.size)
+        window_end = min(progress.snapshot_acked + WINDOW_CHUNKS * CHUNK_BYTES, current.size)
         while progress.snapshot_offset < window_end:
             try:
-                data = _read_piece(file, progress.snapshot_offset)
+                data = _read_chunk(file, progress.snapshot_offset)
             except OSError as error:
                 self._failed(error)
                 return
-            piece = SnapshotPiece(
+            chunk = SnapshotChunk(
                 term=self._state.term,
                 last_index=current.index,
                 last_term=current.term,
@@ -304,7 +304,7 @@ class InstallSnapshot:
                 offset=progress.snapshot_offset,
                 data=data,
             )
-            if not self._outbox.send(peer, piece):
+            if not self._outbox.send(peer, chunk):
                 return
             progress.snapshot_offset += len(data)
 
@@ -333,18 +333,18 @@ class InstallSnapshot:
         progress.probe(progress.match_index + 1)
 
     def _continue_at(self, peer: Peer, offset: int) -> None:
-        """Send more pieces to a peer that has the first `offset` bytes of the snapshot. If it has discarded the whole
+        """Send more chunks to a peer that has the first `offset` bytes of the snapshot. If it has discarded the whole
         file as damaged, the snapshot may be replaced instead."""
         progress = peer.progress
         starts_over = offset == 0
         if starts_over and self._should_replace_snapshot(peer):
             self._replace_suspect_snapshot()
             return
-        has_lost_pieces = starts_over or offset < progress.snapshot_acked
-        if has_lost_pieces:
+        has_lost_chunks = starts_over or offset < progress.snapshot_acked
+        if has_lost_chunks:
             progress.snapshot_offset = offset
         progress.snapshot_acked = offset
-        self._send_pieces(peer)
+        self._send_chunks(peer)
 
     def _should_replace_snapshot(self, peer: Peer) -> bool:
         """Whether to suspect the snapshot itself, now that a peer asks for it from its beginning (rule 6). If the peer
@@ -382,8 +382,8 @@ class InstallSnapshot:
             return None
         return incoming.offset, incoming.message.total_bytes
 
-    def on_snapshot_piece(self, peer: Peer, message: SnapshotPiece) -> None:
-        """Follower: handle a piece of a snapshot (figure 13, InstallSnapshot)."""
+    def on_snapshot_chunk(self, peer: Peer, message: SnapshotChunk) -> None:
+        """Follower: handle a chunk of a snapshot (figure 13, InstallSnapshot)."""
         state = self._state
         if message.term < state.term:
             self._answer(peer, message)  # the term in the answer makes the old leader step down
@@ -392,24 +392,24 @@ class InstallSnapshot:
         if self._already_in_log(message.last_index, message.last_term):
             self._answer(peer, message, installed=True)
         elif self._postponed is not None:
-            # This node is pausing after an I/O error. Drop the piece, and answer it when the pause is over.
+            # This node is pausing after an I/O error. Drop the chunk, and answer it when the pause is over.
             self._postponed = (peer, message)
         else:
             try:
-                self._store_piece(peer, message)
+                self._store_chunk(peer, message)
             except OSError as error:
                 self._postpone(peer, message, error)
 
-    def _store_piece(self, peer: Peer, message: SnapshotPiece) -> None:
-        """Write a piece to the file if it is the next one, and tell the leader where to continue. After the last piece,
+    def _store_chunk(self, peer: Peer, message: SnapshotChunk) -> None:
+        """Write a chunk to the file if it is the next one, and tell the leader where to continue. After the last chunk,
         start checking the file instead. Raises `OSError` if there is no space or writing fails."""
         incoming = self._incoming
-        if incoming is None or incoming.message.snapshot_id != message.snapshot_id:  # the piece is of a new snapshot
+        if incoming is None or incoming.message.snapshot_id != message.snapshot_id:  # the chunk is of a new snapshot
             if message.offset != 0:
                 self._answer(peer, message, offset=0)  # its beginning was missed
                 return
             incoming = self._begin_receiving(peer, message)
-        incoming.peer = peer  # the final answer goes to whoever has sent the latest piece
+        incoming.peer = peer  # the final answer goes to whoever has sent the latest chunk
         if incoming.checking is not None:
             return  # the file is complete; the answer is sent once the snapshot is installed
         if message.offset == incoming.offset:
@@ -419,7 +419,7 @@ class InstallSnapshot:
                 return
         self._answer(peer, message, offset=incoming.offset)
 
-    def _begin_receiving(self, peer: Peer, message: SnapshotPiece) -> _Incoming:
+    def _begin_receiving(self, peer: Peer, message: SnapshotChunk) -> _Incoming:
         """Create the file for a new snapshot, in place of any that was being received. Raises `OSError` if there is no
         space for it."""
         self.forget_incoming()
@@ -435,8 +435,8 @@ class InstallSnapshot:
             snapshot.load, incoming.path, lambda done: pause_for_fork(), Item, self._machine
         )
 
-    def _postpone(self, peer: Peer, message: SnapshotPiece, error: BaseException) -> None:
-        """Handle a failure of this node's own disk or memory: log it, and discard the pieces received so far. After
+    def _postpone(self, peer: Peer, message: SnapshotChunk, error: BaseException) -> None:
+        """Handle a failure of this node's own disk or memory: log it, and discard the chunks received so far. After
         `RETRY_PAUSE`, `tick` requests the snapshot again (rule 5)."""
         state = self._state
         self.forget_incoming()
@@ -508,7 +508,7 @@ class InstallSnapshot:
         remove(incoming.path)
         self._answer(incoming.peer, message, installed=True)
 
-    def _answer(self, peer: Peer, message: SnapshotPiece, *, offset: int = 0, installed: bool = False) -> None:
+    def _answer(self, peer: Peer, message: SnapshotChunk, *, offset: int = 0, installed: bool = False) -> None:
         """Tell the leader at which offset to continue, or that the snapshot is installed."""
         reply = SnapshotReply(self._state.term, message.snapshot_id, offset, installed, message.last_index)
         self._outbox.send_after_commit(peer, reply)
@@ -531,7 +531,7 @@ class InstallSnapshot:
 class _Incoming:
     """A snapshot that is being received."""
 
-    def __init__(self, peer: Peer, message: SnapshotPiece, path: Path) -> None:
+    def __init__(self, peer: Peer, message: SnapshotChunk, path: Path) -> None:
         self.peer = peer
         self.message = message
         self.path = path
@@ -550,7 +550,7 @@ class _Incoming:
         return self.checking is None and self.message.last_index <= last_applied
 
     def take(self, data: bytes) -> None:
-        """Append a piece to the file."""
+        """Append a chunk to the file."""
         rest = memoryview(data)
         while rest:  # an unbuffered file may write only a part
             written = self.file.write(rest)
@@ -558,10 +558,10 @@ class _Incoming:
         self.offset += len(data)
 
 
-def _read_piece(file: BinaryIO, offset: int) -> bytes:
-    """Return the piece of a snapshot that begins at `offset`. Raises `OSError` if it can't be read."""
+def _read_chunk(file: BinaryIO, offset: int) -> bytes:
+    """Return the chunk of a snapshot that begins at `offset`. Raises `OSError` if it can't be read."""
     file.seek(offset)
-    data = file.read(PIECE_BYTES)
+    data = file.read(CHUNK_BYTES)
     if not data:
         raise OSError("it has become shorter")
     return data
@@ -572,7 +572,7 @@ def _is_damaged_file(error: BaseException) -> bool:
     return isinstance(error, StorageError) and is_damage(error.__cause__ or error)
 
 
-def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotPiece) -> LoadedState:
+def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotChunk) -> LoadedState:
     """Return the state of a received snapshot. Raises `StorageError` if it is damaged or is not the one that `message`
     describes."""
     checked, loaded = checking.result()

@@ -42,7 +42,7 @@ from replidict import (
 from replidict.fsm.key_map import Overlay
 from replidict.fsm.outcomes import Item
 from replidict.local_copy.calls import is_current
-from replidict.messages.peer_messages import SnapshotPiece
+from replidict.messages.peer_messages import SnapshotChunk
 from replidict.node.raft_node import RaftNode
 from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.peer import Peer
@@ -806,7 +806,7 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     d: Dict = ReplicatedDict(tmp_path)
     d["key"] = "value"
     snapshots = copy_of(d).engine.snapshots
-    incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
+    incoming = _Incoming(Peer("a:1"), SnapshotChunk(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
     incoming.file.close()
     incoming.file = open("/dev/full", "wb")  # type: ignore[assignment]  # noqa: SIM115
     incoming.file.write(b"what does not fit")
@@ -825,7 +825,7 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
 def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
     """If the disk is full, writing an incoming snapshot fails at once, not only when the file is closed."""
     (tmp_path / "full").symlink_to("/dev/full")
-    incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / "full")
+    incoming = _Incoming(Peer("a:1"), SnapshotChunk(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / "full")
     with pytest.raises(OSError, match="No space left"):
         incoming.take(b"what does not fit")
     incoming.file.close()

@@ -128,12 +128,12 @@ def test_an_error_arrives_as_it_was_raised() -> None:
     assert type(failures.unpack("OfALaterRelease", "f")) is ReplidictError
 
 
-def test_a_piece_lies_within_its_file() -> None:
-    """A piece of a snapshot that extends beyond the end of the file is refused."""
-    piece = peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 8, b"xy")
-    assert peer_messages.decode(peer_messages.encode(piece)) == piece
-    with pytest.raises(ValueError, match="a piece up to 11 of a file of 10 bytes"):
-        peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 9, b"xy")
+def test_a_chunk_lies_within_its_file() -> None:
+    """A chunk of a snapshot that extends beyond the end of the file is refused."""
+    chunk = peer_messages.SnapshotChunk(1, 2, 1, "id", 10, b"", 8, b"xy")
+    assert peer_messages.decode(peer_messages.encode(chunk)) == chunk
+    with pytest.raises(ValueError, match="a chunk up to 11 of a file of 10 bytes"):
+        peer_messages.SnapshotChunk(1, 2, 1, "id", 10, b"", 9, b"xy")
 
 
 def test_broken_text_is_an_unknown_command() -> None:

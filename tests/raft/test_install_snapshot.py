@@ -1,4 +1,4 @@
-"""How a follower handles the pieces of a snapshot, including repeated, early, stale and damaged ones."""
+"""How a follower handles the chunks of a snapshot, including repeated, early, stale and damaged ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from replidict.messages.peer_messages import (
     Entry,
     LinksAre,
     ReadIndexRequest,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
 )
 from replidict.node.assembly import NodeParts
@@ -50,7 +50,7 @@ from tests.support.clusters import Dict, free_addresses, no_descriptor_left, nod
 from tests.support.storage import execute, put, rig
 
 ADDRESSES = ["a:1", "b:1", "c:1"]
-PIECE = 5000
+CHUNK = 5000
 
 
 class Follower:
@@ -106,10 +106,10 @@ class Follower:
         wait_until(answered, "the snapshot is checked and answered")
         return replies(self.sent)[-1]
 
-    def get(self, pieces: list[SnapshotPiece]) -> Any:
-        """Handle the pieces of a snapshot, and return the answer that is sent after the check."""
-        for piece in pieces:
-            self.receive(piece)
+    def get(self, chunks: list[SnapshotChunk]) -> Any:
+        """Handle the chunks of a snapshot, and return the answer that is sent after the check."""
+        for chunk in chunks:
+            self.receive(chunk)
         return self.settle()
 
     @property
@@ -136,7 +136,7 @@ def follower(path: Path) -> Iterator[Follower]:
 
 
 class Source:
-    """Two snapshots of a leader, and their pieces."""
+    """Two snapshots of a leader, and their chunks."""
 
     def __init__(self, root: Path) -> None:
         self.made: list[snapshot.Snapshot] = []
@@ -149,15 +149,15 @@ class Source:
                 self.made.append(snapshot.create(one.store.file.uri, root / f"snapshot{number}"))
                 self.contents.append(content)
 
-    def pieces(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotPiece]:
-        """Return the pieces of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
+    def chunks(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotChunk]:
+        """Return the chunks of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
         made = self.made[number]
         data = data or made.path.read_bytes()
         index = made.index + ahead
         name = f"snapshot {number}"
         return [
-            SnapshotPiece(term, index, made.term, name, made.size, made.sha256, start, data[start : start + PIECE])
-            for start in range(0, made.size, PIECE)
+            SnapshotChunk(term, index, made.term, name, made.size, made.sha256, start, data[start : start + CHUNK])
+            for start in range(0, made.size, CHUNK)
         ]
 
 
@@ -174,14 +174,14 @@ def replies(answers: list[Any]) -> list[SnapshotReply]:
     return [each for each in answers if isinstance(each, SnapshotReply)]
 
 
-def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> None:
-    """Each answer contains the offset of the next piece. The last one is sent when the snapshot is installed and on
+def test_chunks_in_order_become_the_state(source: Source, tmp_path: Path) -> None:
+    """Each answer contains the offset of the next chunk. The last one is sent when the snapshot is installed and on
     disk."""
     with follower(tmp_path / "f") as one:
-        *first, last = source.pieces()
-        for piece in first:
-            (answer,) = replies(one.receive(piece))
-            assert (answer.offset, answer.installed) == (piece.offset + len(piece.data), False)
+        *first, last = source.chunks()
+        for chunk in first:
+            (answer,) = replies(one.receive(chunk))
+            assert (answer.offset, answer.installed) == (chunk.offset + len(chunk.data), False)
             assert one.content == {}
         one.receive(last)
         answer = one.settle()
@@ -193,18 +193,18 @@ def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> Non
         assert again.content == source.contents[0]
 
 
-def test_pieces_repeated_and_out_of_order(source: Source, tmp_path: Path) -> None:
-    """A repeated or early piece changes nothing: the follower asks for the same offset again."""
+def test_chunks_repeated_and_out_of_order(source: Source, tmp_path: Path) -> None:
+    """A repeated or early chunk changes nothing: the follower asks for the same offset again."""
     with follower(tmp_path / "f") as one:
-        pieces = source.pieces()
-        for number, piece in enumerate(pieces[:-2]):
-            one.receive(piece)
-            for wrong in (pieces[0], piece, pieces[number + 2]):
+        chunks = source.chunks()
+        for number, chunk in enumerate(chunks[:-2]):
+            one.receive(chunk)
+            for wrong in (chunks[0], chunk, chunks[number + 2]):
                 (answer,) = replies(one.receive(wrong))
-                assert answer.offset == piece.offset + len(piece.data)
-        one.receive(pieces[-2])
-        one.receive(pieces[-1])
-        one.receive(pieces[-1])
+                assert answer.offset == chunk.offset + len(chunk.data)
+        one.receive(chunks[-2])
+        one.receive(chunks[-1])
+        one.receive(chunks[-1])
         assert one.settle().installed
         assert one.content == source.contents[0]
 
@@ -213,13 +213,13 @@ def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> 
     """After a restart in the middle, the follower asks for the snapshot from the beginning. Then another one replaces
     it."""
     with follower(tmp_path / "f") as one:
-        for piece in source.pieces()[:2]:
-            one.receive(piece)
+        for chunk in source.chunks()[:2]:
+            one.receive(chunk)
     with follower(tmp_path / "f") as one:
-        (answer,) = replies(one.receive(source.pieces()[2]))
+        (answer,) = replies(one.receive(source.chunks()[2]))
         assert (answer.offset, answer.installed) == (0, False)
-        one.receive(source.pieces()[0])
-        assert one.get(source.pieces(1)).installed
+        one.receive(source.chunks()[0])
+        assert one.get(source.chunks(1)).installed
         assert one.content == source.contents[1]
 
 
@@ -228,7 +228,7 @@ def test_a_half_received_snapshot_is_dropped_once_the_log_covers_it(source: Sour
     last = source.made[0].index
     entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
     with follower(tmp_path / "f") as one:
-        one.receive(source.pieces()[0])
+        one.receive(source.chunks()[0])
         one.receive(AppendEntries(1, 0, 0, last - 1, entries))
         one.node.step()
         assert one.engine.snapshots.under_way
@@ -242,11 +242,11 @@ def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path)
     """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
     (E6)."""
     with follower(tmp_path / "f") as one:
-        assert one.get(source.pieces(1)).installed
+        assert one.get(source.chunks(1)).installed
         index = one.engine.state.last_applied
         for number in (1, 0):
-            for piece in source.pieces(number):
-                (answer,) = replies(one.receive(piece))
+            for chunk in source.chunks(number):
+                (answer,) = replies(one.receive(chunk))
                 assert answer.installed
             assert (one.content, one.engine.state.last_applied) == (source.contents[1], index)
         assert one.engine.snapshots.installed == 1
@@ -263,13 +263,13 @@ def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind:
             if kind == "flipped":
                 data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
             elif kind == "short":
-                data[-PIECE:] = bytes(PIECE)
+                data[-CHUNK:] = bytes(CHUNK)
             elif kind == "foreign":
                 data[:] = rng.randbytes(len(data))
-            answer = one.get(source.pieces(data=bytes(data), ahead=kind == "wrong index"))
+            answer = one.get(source.chunks(data=bytes(data), ahead=kind == "wrong index"))
             assert (answer.installed, answer.offset) == (False, 0)
             assert one.content == {} and one.engine.log.last_index == 1
-        assert one.get(source.pieces()).installed
+        assert one.get(source.chunks()).installed
         assert one.content == source.contents[0]
 
 
@@ -286,9 +286,9 @@ def test_damage_from_the_leaders_file_is_not_installed(source: Source, tmp_path:
     damaged = copy(source)
     damaged.made = [replace(source.made[0], path=path, sha256=hashlib.sha256(path.read_bytes()).digest())]
     with follower(tmp_path / "f") as one:
-        assert not one.get(damaged.pieces()).installed
+        assert not one.get(damaged.chunks()).installed
         assert one.content == {}
-        assert one.get(source.pieces()).installed
+        assert one.get(source.chunks()).installed
     with follower(tmp_path / "f") as again:
         assert again.content == source.contents[0]
 
@@ -323,7 +323,7 @@ def test_damage_on_the_followers_disk_is_never_read(
     monkeypatch.setattr(snapshot, "load", load)
     monkeypatch.setattr(snapshot, "load_state", load_state)
     with follower(tmp_path / "f") as one:
-        installed = one.get(source.pieces()).installed
+        installed = one.get(source.chunks()).installed
         assert installed == (when == "after the check")
         assert one.content == (source.contents[0] if installed else {})
         if installed:
@@ -414,19 +414,19 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
             return real_load(path, *rest)
 
     with follower(tmp_path / "f") as one:
-        pieces = source.pieces()
+        chunks = source.chunks()
         if when == "written":
             with no_descriptor_left():
-                assert replies(one.receive(pieces[0])) == replies(one.receive(pieces[1])) == [], (
+                assert replies(one.receive(chunks[0])) == replies(one.receive(chunks[1])) == [], (
                     "the leader need not hurry"
                 )
         else:
             real_load = snapshot.load
             with monkeypatch.context() as patched:
                 patched.setattr(snapshot, "load", load)
-                for piece in pieces[:-1]:
-                    one.receive(piece)
-                one.engine.on_message("b:1", pieces[-1])
+                for chunk in chunks[:-1]:
+                    one.receive(chunk)
+                one.engine.on_message("b:1", chunks[-1])
             incoming = one.engine.snapshots._incoming
             assert incoming is not None and incoming.checking is not None
             assert (incoming.checking.exception() is None) == (when == "installed")
@@ -435,7 +435,7 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
                 one.node.step()
         answer = one.settle()
         assert (answer.installed, answer.offset) == (False, 0)
-        assert one.get(source.pieces()).installed
+        assert one.get(source.chunks()).installed
         assert one.content == source.contents[0]
 
 
@@ -451,17 +451,17 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
                 snapshot.create(leader.store.file.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()
             free += 2 * source.made[0].size
-            assert replies(one.receive(source.pieces()[0])) == []
+            assert replies(one.receive(source.chunks()[0])) == []
         assert not one.settle().installed
-        assert one.get(source.pieces()).installed
+        assert one.get(source.chunks()).installed
 
 
 def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) -> None:
-    """A piece with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
+    """A chunk with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
     with follower(tmp_path / "f") as one:
         one.receive(AppendEntries(5, 0, 0, 0, []))
-        for piece in source.pieces(term=4):
-            (answer,) = replies(one.receive(piece))
+        for chunk in source.chunks(term=4):
+            (answer,) = replies(one.receive(chunk))
             assert (answer.term, answer.installed) == (5, False)
         assert one.content == {}
 
@@ -471,13 +471,13 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
     6 and 7)."""
     made = source.made[0]
     with follower(tmp_path / "f") as one:
-        one.get(source.pieces())
+        one.get(source.chunks())
         following = [Entry(made.index + number, 1, NO_OP) for number in (1, 2, 3)]
         answers = one.receive(AppendEntries(1, made.index, made.term, made.index, following))
         (reply,) = [each for each in answers if isinstance(each, AppendReply)]
         assert (reply.success, reply.match_index) == (True, made.index + 3)
-        for piece in source.pieces():
-            one.receive(piece)
+        for chunk in source.chunks():
+            one.receive(chunk)
         assert one.engine.log.last_index == made.index + 3, "the entries after it may be committed by now"
     with follower(tmp_path / "f") as again:
         assert again.engine.log.last_index == made.index + 3
@@ -488,9 +488,9 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
 def test_a_follower_catches_up_under_load(silent: float) -> None:
     """A follower gets a snapshot, and then the entries that were written meanwhile, even if these are many more than
     the leader normally retains, and even if the leader doesn't hear from the follower for a while."""
-    slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_PIECES", 1)]
-    # The leader waits as long as the sending took. Small pieces make that longer than the silence and a reconnection.
-    small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 300)]
+    slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_CHUNKS", 1)]
+    # The leader waits as long as the sending took. Small chunks make that longer than the silence and a reconnection.
+    small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "CHUNK_BYTES", 300)]
     settings = [(install_snapshot, "GIVE_UP_AFTER", 2)]
     with limits.in_force([*slow, *small, *settings]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
         cluster.start()

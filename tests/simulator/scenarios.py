@@ -13,7 +13,7 @@ from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.local_copy import proposals
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
-from replidict.messages.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotPiece, VoteReply
+from replidict.messages.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotChunk, VoteReply
 from replidict.raft import engine, replication
 from replidict.raft.state import Role
 from replidict.storage import snapshot
@@ -370,8 +370,8 @@ def _hand_over(cluster: Cluster, made: snapshot.Snapshot, leader: Machine, follo
     assert follower.node is not None
     engine = follower.node.engine
     data = made.path.read_bytes()
-    piece = SnapshotPiece(engine.state.term, made.index, made.term, "by hand", made.size, made.sha256, 0, data)
-    engine._handlers[SnapshotPiece](engine.peers[leader.address], piece)
+    chunk = SnapshotChunk(engine.state.term, made.index, made.term, "by hand", made.size, made.sha256, 0, data)
+    engine._handlers[SnapshotChunk](engine.peers[leader.address], chunk)
     follower.wake()
     until(cluster, lambda: engine.snapshots._incoming is None, "the follower is done with it")
 

@@ -8,7 +8,7 @@ from replidict.errors import OutcomeUnknown
 from replidict.fsm import commands as cmd
 from replidict.fsm import outcomes
 from replidict.local_copy.reads import Read
-from replidict.messages.peer_messages import AppendEntries, Message, SnapshotPiece
+from replidict.messages.peer_messages import AppendEntries, Message, SnapshotChunk
 from replidict.storage import snapshot
 from replidict.storage.state import state_table
 from replidict.testing.simulator.loop import Violation
@@ -99,8 +99,8 @@ def the_log_catches_up_while_a_snapshot_is_checked(cluster: Cluster) -> None:
         engine = follower.node.engine
         follower.job_time = lambda: 1.0
         data = made.path.read_bytes()
-        piece = SnapshotPiece(engine.state.term, made.index, made.term, "by hand", made.size, made.sha256, 0, data)
-        engine.snapshots.on_snapshot_piece(engine.peers[first.address], piece)
+        chunk = SnapshotChunk(engine.state.term, made.index, made.term, "by hand", made.size, made.sha256, 0, data)
+        engine.snapshots.on_snapshot_chunk(engine.peers[first.address], chunk)
         cluster.network.heal()
         other.crash()
         _write(cluster, first, range(6, 9))
@@ -119,7 +119,7 @@ def a_session_ends_behind_a_snapshot(cluster: Cluster) -> None:
         first.node.store.log_retain = 1
 
         def hides_entries(sender: str, receiver: str, message: Message) -> bool:
-            has_entries = isinstance(message, SnapshotPiece) or (isinstance(message, AppendEntries) and message.entries)
+            has_entries = isinstance(message, SnapshotChunk) or (isinstance(message, AppendEntries) and message.entries)
             return receiver != follower.address or not has_entries
 
         cluster.network.filter = hides_entries

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from replidict.errors import StorageError
-from replidict.messages.peer_messages import AppendEntries, AppendReply, SnapshotPiece, VoteReply
+from replidict.messages.peer_messages import AppendEntries, AppendReply, SnapshotChunk, VoteReply
 from replidict.raft import (
     elections,
     engine,
@@ -253,14 +253,14 @@ def commit_only_what_was_verified() -> Replacements:
 def acknowledge_a_snapshot_when_installed() -> Replacements:
     """A snapshot is acknowledged when it has arrived, even if it can't be installed."""
 
-    def on_snapshot_piece(self: install_snapshot.InstallSnapshot, sender: Peer, message: SnapshotPiece) -> None:
+    def on_snapshot_chunk(self: install_snapshot.InstallSnapshot, sender: Peer, message: SnapshotChunk) -> None:
         original(self, sender, message)
         incoming = self._incoming
         if incoming is not None and incoming.checking is not None:
             self._answer(sender, message, installed=True)
 
-    original = install_snapshot.InstallSnapshot.on_snapshot_piece
-    yield install_snapshot.InstallSnapshot, "on_snapshot_piece", on_snapshot_piece
+    original = install_snapshot.InstallSnapshot.on_snapshot_chunk
+    yield install_snapshot.InstallSnapshot, "on_snapshot_chunk", on_snapshot_chunk
 
 
 @mutant("fig. 13", scenario=scenarios.a_snapshot_that_does_not_fit_at_first)
