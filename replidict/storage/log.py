@@ -215,25 +215,29 @@ def log_rows(
     """Return the log's rows with the indexes from `first` to `last`, in order. Close the result if you don't read all
     rows."""
     rows = db.execute(_LOG, (first, last))
-    return _whole(rows, db.execute(_VALUES, ids(first, last))) if has_large(file_format) else rows
+    if not has_large(file_format):
+        return rows
+    return _with_large_values(rows, db.execute(_VALUES, ids(first, last)))
 
 
-def _whole(rows: sqlite3.Cursor, values: sqlite3.Cursor) -> Generator[LogRow]:
+def _with_large_values(rows: sqlite3.Cursor, values: sqlite3.Cursor) -> Generator[LogRow]:
+    """Yield the log's rows, with each large value put back into its command. Both cursors are in the log's order."""
     with closing(rows), closing(values):
-        waiting = next(values, None)
+        next_value = next(values, None)
         for row in rows:
             index = row[0]
             command = row[2]
             parts = list[bytes]()
             start = 0
-            while waiting is not None and waiting[0] >> ENTRY_BITS <= index:
-                of, at, value = waiting
-                if of >> ENTRY_BITS == index:
-                    parts += command[start:at], value
-                    start = at
-                waiting = next(values, None)
+            while next_value is not None and next_value[0] >> ENTRY_BITS <= index:
+                value_id, offset, value = next_value
+                if value_id >> ENTRY_BITS == index:  # otherwise, it belongs to an earlier entry
+                    parts += command[start:offset], value
+                    start = offset
+                next_value = next(values, None)
             if parts:
-                row = row[0], row[1], b"".join((*parts, command[start:])), row[3], row[4]
+                whole_command = b"".join((*parts, command[start:]))
+                row = index, row[1], whole_command, row[3], row[4]
             yield row
 
 
@@ -308,4 +312,4 @@ LOG_RETAIN_BYTES = 64 * 1024 * 1024
 """A node normally keeps at most this many bytes of log entries."""
 
 KEEP_BYTES = 256 * 1024 * 1024
-"""A log that is larger than this no longer waits for an archive."""
+"""If the log is larger than this, old entries are deleted even if they have not been archived yet."""

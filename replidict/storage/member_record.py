@@ -3,6 +3,9 @@
 The methods whose names begin with `set_` only change memory. `Store.commit` writes those changes, in one transaction
 with the new log entries. `move`, `save_promises`, `enter` and `begin_anew` write at once, and raise `StorageError` if
 that fails.
+
+*Pins* are what this node has found out about its peers by itself, such as their ids (see `schema.Pins`). *Promises*
+are what a node with `discover=` has agreed to while its cluster is being created.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class MemberRecord:
             self.pending = True
 
     def count_cut(self) -> None:
-        """Count that the end of the log is cut off. Otherwise, the high-water mark would take that for lost entries."""
+        """Count a truncation of the log, so that the high-water mark doesn't mistake it for a loss of entries."""
         self.vote = replace(self.vote, cuts=self.vote.cuts + 1)
         self.pending = True
 
@@ -105,14 +108,15 @@ class MemberRecord:
             self._set_pins(node_ids={**node_ids, **self.pins.node_ids})
 
     def set_roster_entries(self, node_ids: Mapping[str, str]) -> None:
-        """Add entries to the roster. They replace the pins of the peers whose ids the configuration lacks."""
+        """Add founders' ids to the roster (see `raft.roster`). Also pin them for the peers that have no id in the
+        configuration."""
         members = self.members
         founders = {*members.voters, *members.learners} - {self.identity.address, *members.node_ids}
         pinned = {name: node_id for name, node_id in node_ids.items() if name in founders}
         self._set_pins(roster={**self.pins.roster, **node_ids}, node_ids=self.pins.node_ids | pinned)
 
     def set_witnesses(self, witnesses: list[str]) -> None:
-        """Set the members that know another node at this address."""
+        """Set the members that know a different node, with another id, at this node's address."""
         self._set_pins(witnesses=witnesses)
 
     def _set_pins(self, **changes: object) -> None:
@@ -123,7 +127,7 @@ class MemberRecord:
 
     @property
     def may_move(self) -> bool:
-        """Whether the other members will recognize this node at another address. As a rule, the cluster must use
+        """Whether the other members will recognize this node at another address. Normally, the cluster must use
         `discover=`, know this node's id, and have reached `MOVING_LEVEL`."""
         if self.promises is not None:  # it is not a member yet
             return True
@@ -145,8 +149,8 @@ class MemberRecord:
         return not has_learned_level and not self.pins.met_older
 
     def move(self, address: str) -> None:
-        """Write that this node has another address. An older release would take a moved member for a removed one, so it
-        can no longer open the file."""
+        """Store this node's new address. For a member, also upgrade the file, so that older releases refuse to open it:
+        they would take a member that has moved for one that was removed."""
         identity = replace(self.identity, address=address)
         with self._file.writing(), self._file.transaction():
             self._file.put_metadata(identity=identity)
@@ -163,7 +167,7 @@ class MemberRecord:
         self.promises = promises
 
     def enter(self, identity: schema.Identity, members: schema.Members) -> None:
-        """Write that this node has become a member of a cluster."""
+        """Record on disk that this node has become a member of a cluster."""
         with self._file.writing(), self._file.transaction():
             self._file.put_metadata(identity=identity, members=members, joined_at=members.index)
             self._file.db.execute("DELETE FROM fact WHERE name = 'promises'")
@@ -181,7 +185,7 @@ class MemberRecord:
 
     @property
     def has_promised_nothing(self) -> bool:
-        """Whether this is an empty founder that has never voted, so that no other node counts on it."""
+        """Whether this node `is_empty_founder` and has never voted, so that no other node relies on it."""
         return self.is_empty_founder and self.term == 0
 
     def begin_anew(self, address: str, beginning: InitialState) -> None:

@@ -1,7 +1,7 @@
 """A node's durable state: what is written in one transaction, and in which order.
 
-A `Store` keeps the log and the state table. Its `member` has the node's identity and vote, and its `file` has the
-connection, and stops all writing after a failure.
+A `Store` keeps the Raft log and the *state table*, which is the dict as of some log entry. `Store.member` holds the
+node's identity and vote. `Store.file` owns the SQLite connection, and stops all writing after a failure.
 
 Rules:
 
@@ -67,8 +67,8 @@ class LogKeeper(Protocol):
         """Called whenever the store looks for log entries to delete."""
 
     def give_way(self, lacking: int) -> bool:
-        """Called with the number of bytes that the disk lacks, which is negative if it has some to spare. The keeper
-        may delete files, and returns whether it did."""
+        """Let the keeper delete files to free disk space, and return whether it did. `lacking` is how many bytes must
+        be freed. It is negative if the disk has space to spare."""
 
 
 class Store:
@@ -93,7 +93,7 @@ class Store:
         """The log keeps all entries after the lowest of these indices. The keys name the tasks that need them."""
         self._keepers: list[LogKeeper] = []
         self.is_held_back = False
-        """Whether the last compaction would have deleted more entries, but for a `LogKeeper`."""
+        """Whether the last compaction kept some entries only because a `LogKeeper` needs them."""
         self.last_commit_entries = 0
         """How many log entries the latest `commit` has written."""
         self.last_commit_bytes = 0
@@ -126,8 +126,8 @@ class Store:
 
     def _check_for_lost_writes(self, mark: HighWaterMark | None) -> None:
         """Raise `StorageError` if the file lacks a vote or log entries that it once had, according to its own commit
-        index or to the high-water mark, which is kept outside the file. This also raises `committed` to the last entry
-        that the mark knows to be applied."""
+        index or to the high-water mark, which is kept outside the file. Also advance `committed` to the last entry that
+        the mark records as applied."""
         if mark is not None:
             vote = self.member.vote
             if lost := mark.verify(vote.term, vote.voted_for, vote.cuts, self.log.last_index):
@@ -326,8 +326,8 @@ class Store:
         return len(entries) <= schema.ONE_STATEMENT and self.log.appended_bytes <= large_values.LARGE_BYTES
 
     def rescue(self, commit_index: int) -> None:
-        """Move everything into the database file, after the files were lost (rule 4). If that file still exists
-        somewhere, it is then complete without its write-ahead log. Raises `StorageError`."""
+        """Move everything into the database file, after the node's files were deleted or renamed. If that file
+        still exists somewhere, it is then complete without its write-ahead log. Raises `StorageError`."""
         with self.file.rescuing():
             self.commit(commit_index)
             self.write_changes()
@@ -427,17 +427,17 @@ class Store:
         for a small step."""
         row_bytes = ROW_PAGES * self.file.page_bytes
         rows_that_fit = self.measure() / row_bytes
-        if rows_that_fit >= state_table.PIECE_ROWS:
+        if rows_that_fit >= state_table.BATCH_ROWS:
             return int(min(most_rows, rows_that_fit))
         # Ask for room only now that even a small step doesn't fit, because `has_room` may delete the history.
-        rows = min(most_rows, state_table.PIECE_ROWS)
+        rows = min(most_rows, state_table.BATCH_ROWS)
         if self.has_room(rows * row_bytes):
             return rows
         return None
 
     def _finish_edits(self) -> None:
-        """Make the edits that the state table has only recorded, in pieces if the disk has no room for all of them.
-        Raises `StorageError`."""
+        """Make the edits that the state table has recorded but not yet made. If the disk has no room for all of them at
+        once, make them in batches. Raises `StorageError`."""
         edits = self.table.unfinished
         if not edits:
             return
@@ -445,8 +445,8 @@ class Store:
             if self.file.space.fits(len(edits) * ROW_PAGES):
                 self._write_after_checkpoint(edits)
             else:
-                for piece in edits.pieces(state_table.PIECE_ROWS):
-                    self._write_after_checkpoint(piece)
+                for batch in edits.batches(state_table.BATCH_ROWS):
+                    self._write_after_checkpoint(batch)
             self.table.unfinished = Edits()
             self.table.record_edits()  # removes the finished edits from the record
 
@@ -458,13 +458,13 @@ class Store:
 
     def delete_leftover(self, until: Callable[[], bool]) -> None:
         """Delete some of the rows that a mass deletion has left in the tables: up to `DELETE_AT_ONCE`, or up to
-        `PIECE_ROWS` if the disk is nearly full. Stops early when `until` returns True. Raises `StorageError`."""
+        `BATCH_ROWS` if the disk is nearly full. Stops early when `until` returns True. Raises `StorageError`."""
         leftover = self.table.leftover
         most_rows = state_table.DELETE_AT_ONCE
         pages = min(len(leftover), most_rows) * ROW_PAGES
         with self.file.writing():
             if not self.file.space.fits(pages):
-                most_rows = state_table.PIECE_ROWS
+                most_rows = state_table.BATCH_ROWS
                 self.checkpoint()
             with self.file.transaction():
                 self._delete_oldest(leftover, most_rows, until)
@@ -477,8 +477,8 @@ class Store:
         Starting with the oldest rows frees the file's last pages last, so that `NodeFile.shorten` finds them quickly.
         """
         deleted = 0
-        for piece in leftover.pieces(RANGE_ROWS):
-            allowed = piece.first(most_rows - deleted)
+        for batch in leftover.batches(RANGE_ROWS):
+            allowed = batch.first(most_rows - deleted)
             allowed.write(self.file.db)
             deleted += len(allowed)
             if deleted >= most_rows or until():
@@ -486,9 +486,9 @@ class Store:
         leftover.drop(deleted)
 
     def skip_revisions(self, machine: StateMachine) -> bool:
-        """If this node has just founded a recovered cluster, raise the revision far above all known ones, so that the
-        revisions of lost writes are not used again. Returns whether it did. Call this when the node has applied its
-        whole log.
+        """If this node has just been turned into a new cluster by `recover`, raise the revision far above all known
+        ones, so that the revisions of lost writes are not used again. Returns whether it did. Call this when the node
+        has applied its whole log.
 
         This also deletes the whole log, so that each node that joins gets a snapshot. If a new node applied the log
         entries instead, its revisions would differ from this node's.
@@ -510,14 +510,14 @@ class Store:
     # -- room on the disk -------------------------------------------------------------------------------------------
 
     def has_room(self, size: int = 0) -> bool:
-        """Whether the disk can take values of `size` bytes, in addition to the entries that are not committed to it
+        """Whether the disk can take values of `size` bytes, in addition to the log entries that are not written
         yet. If there is too little space, this first tries to free some. Raises `StorageError`."""
         size += self.log.appended_bytes
         if size <= self.file.space.unmeasured:  # this much may be written before the disk must be measured again
             return True
         room = self.measure(size)
         may_free_some = self.table.behind or self._has_written_since_tidy()
-        # If the whole reserve is lacking, tidying would only slow down each delete. The `Shrinker` frees the space.
+        # Once the reserve is used up, tidying would only slow down each delete. The `Shrinker` then frees the space.
         if room < size and may_free_some and not self.file.space.is_exhausted:
             self.tidy(retain_bytes=self.file.space.reserve // 2)
             room = self.measure()

@@ -11,7 +11,7 @@ from replidict import DiskFull, Options, ReplicatedDict
 from replidict.storage import disk_space
 from replidict.storage.disk_space import RESERVE
 from replidict.storage.state import state_table
-from replidict.storage.state.state_table import PIECE_ROWS, Edits
+from replidict.storage.state.state_table import BATCH_ROWS, Edits
 from tests.support.clusters import standing_still, wait_until
 from tests.support.internals import copy_of
 from tests.support.storage import small_disk
@@ -108,12 +108,12 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
             step()
 
         monkeypatch.setattr(Edits, "write", counted_write)
-        monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 5 * PIECE_ROWS)
+        monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 5 * BATCH_ROWS)
         node.step = counted_step
         d.sub("k/").clear()
         d["large"] = bytes(2_000_000)
         wait_until(lambda: sum(deleted) >= keys * (1 if ttl is None else 2), "all rows are deleted")
-        assert max(deleted) <= 5 * PIECE_ROWS < keys / 5
+        assert max(deleted) <= 5 * BATCH_ROWS < keys / 5
 
 
 @needs_root

@@ -109,7 +109,7 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     monkeypatch.setattr(journal, "DUE_SHARE", 4)
     monkeypatch.setattr(large_values, "LARGE_BYTES", 300)
     monkeypatch.setattr(scrubber, "PIECE_BYTES", 1000)
-    monkeypatch.setattr(state_table, "PIECE_ROWS", 2)
+    monkeypatch.setattr(state_table, "BATCH_ROWS", 2)
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 2)
     with in_memory() as root:
         one = raised(Rig(root / "node"), JOURNAL_LEVEL)

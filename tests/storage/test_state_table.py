@@ -96,7 +96,7 @@ def test_an_outdated_row_is_noticed_after_a_kill(one: Rig, tmp_path) -> None:
 
 def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, monkeypatch) -> None:
     """That holds for every kind of row, whether it is in a table, in the journal, or left over."""
-    for name, value in {"GATHER_ENTRIES": 6, "GATHER_ROWS": 3, "STEP_BYTES": 1, "PIECE_ROWS": 1}.items():
+    for name, value in {"GATHER_ENTRIES": 6, "GATHER_ROWS": 3, "STEP_BYTES": 1, "BATCH_ROWS": 1}.items():
         monkeypatch.setattr(state_table, name, value)
     monkeypatch.setattr(journal, "LARGE_KEYS", 5)
     monkeypatch.setattr(journal, "DUE_SHARE", 4)

@@ -195,7 +195,7 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
 def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
     inspection and a restart find the state after the step."""
-    monkeypatch.setattr(state_table, "PIECE_ROWS", 3)
+    monkeypatch.setattr(state_table, "BATCH_ROWS", 3)
     with rig(tmp_path / "node") as one:
         large = "x" * 20_000
         raised(one, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
@@ -252,12 +252,12 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
         if then == "full while deleting":
             one.store.file.space.fits = lambda pages: False
             one.store.delete_leftover(until=lambda: False)
-            check(left := left - state_table.PIECE_ROWS)
+            check(left := left - state_table.BATCH_ROWS)
         one.perform(cmd.DeletePrefix("c/"))
         one.store.write_changes()
         check(left)
         one.store.delete_leftover(until=lambda: False)
-        check(left - (250 if then == "room" else state_table.PIECE_ROWS))
+        check(left - (250 if then == "room" else state_table.BATCH_ROWS))
         one.store.flush()
         check(300)
         assert not state_table.unfinished(one.connection)

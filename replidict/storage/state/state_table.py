@@ -45,7 +45,7 @@ from replidict.storage.state.table_digest import digest_after
 # Rules:
 #
 # 1. If the edits of a step may not fit, its transaction only records them, in the metadata `unfinished`. They are then
-#    made in pieces, with a checkpoint before each, and the record is deleted last. Making an edit twice does no harm.
+#    made in batches, with a checkpoint before each, and the record is deleted last. Making an edit twice does no harm.
 # 2. Other readers of the file see the tables as they will be afterwards. After a crash, a node finishes the recorded
 #    edits before it does anything else. A running node does that only for the rows that the step overwrites.
 # 3. Rows that are to be deleted are left over instead, and are deleted a few at a time between other work. The same
@@ -57,7 +57,7 @@ from replidict.storage.state.table_digest import digest_after
 RANGE_ROWS = 100
 """If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
 
-PIECE_ROWS = 200
+BATCH_ROWS = 200
 """How many edits one transaction makes while the disk is nearly full."""
 
 ROW_PAGES = 3
@@ -92,8 +92,8 @@ class Edits(msgspec.Struct, array_like=True):
     def __bool__(self) -> bool:
         return self != _NO_EDITS  # faster than `len`, and every step of a node asks this
 
-    def pieces(self, size: int) -> Iterator[Edits]:
-        """Split the edits into pieces of at most `size`. Each piece has edits of one kind, in the order of the
+    def batches(self, size: int) -> Iterator[Edits]:
+        """Split the edits into batches of at most `size`. Each piece has edits of one kind, in the order of the
         fields."""
         for field in self.__struct_fields__:
             edits = getattr(self, field)
@@ -102,10 +102,10 @@ class Edits(msgspec.Struct, array_like=True):
 
     def first(self, count: int) -> Edits:
         """Return the first piece of at most `count` edits."""
-        return next(self.pieces(count))
+        return next(self.batches(count))
 
     def drop(self, count: int) -> None:
-        """Forget the first `count` edits, in the order of `pieces`."""
+        """Forget the first `count` edits, in the order of `batches`."""
         for field in self.__struct_fields__:
             edits = getattr(self, field)
             dropped = min(count, len(edits))
@@ -475,7 +475,7 @@ class StateTable:
         if len(self.leftover) >= len(deletions):  # deleting them now is cheaper than rewriting a long record
             most_deletions *= BESIDE_LEFTOVER
         rows = min(len(deletions), most_deletions) + len(puts)
-        may_record = rows > PIECE_ROWS and self._file.format.level >= UNFINISHED_LEVEL
+        may_record = rows > BATCH_ROWS and self._file.format.level >= UNFINISHED_LEVEL
         lacks_room = may_record and not self._file.space.fits(rows * ROW_PAGES)
         deletes_too_many = may_record and len(deletions) > most_deletions
 
