@@ -626,7 +626,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def versioned(self, key: K) -> Versioned[V] | None:
         """Read a value with its revision and ttl: see `ReplicatedDict.versioned`.
 
-        Like any other read, this makes the transaction conflict with a concurrent write to the key.
+        Like any other read, this makes the transaction conflict with a concurrent write to the key. The exception is
+        `expire`, which doesn't change the key's revision. So the ttl that you have read may be outdated when the
+        transaction is applied.
 
         Args:
             key: The key.

@@ -28,7 +28,7 @@ class Certificate(NamedTuple):
 
 
 def make_certificate() -> Certificate:
-    """Return a new self-signed certificate. The first call takes about 0.1 s, because it imports `cryptography`. Raises
+    """Return a new self-signed certificate. The first call is slower, because it imports `cryptography.x509`. Raises
     `SecurityError` on failure."""
     context = tls_context(server=True)
     password = secrets.token_hex(32).encode()

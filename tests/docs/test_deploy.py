@@ -171,7 +171,7 @@ def test_the_image_gets_what_it_needs_and_no_secret():
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]
     wheel = settings["tool"]["hatch"]["build"]["targets"]["wheel"]
-    needed = ["pyproject.toml", project["readme"], *project["license-files"], *wheel["force-include"]]
+    needed = ["pyproject.toml", *project["license-files"], *wheel["force-include"]]
     needed += [f"{package}/__init__.py" for package in wheel["packages"]]
     needed += re.findall(r"^COPY (\w\S*)", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
     assert in_context(needed) == needed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 from types import ModuleType
 
@@ -50,6 +51,12 @@ def dead_links(page: Path) -> list[str]:
 def test_links_lead_somewhere(page: Path) -> None:
     """Every relative link leads to an existing file and heading."""
     assert dead_links(page) == []
+
+
+def test_the_page_of_the_package_has_no_relative_links() -> None:
+    """A package index shows the description without the project's files, so such links would be dead."""
+    description = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
+    assert [link for link in LINK.findall(description) if not link.startswith("https://")] == []
 
 
 def test_dead_links_are_found(tmp_path: Path) -> None:
