@@ -1,4 +1,4 @@
-"""Maps each member's name to the address at which it can be reached now, and each caller to a member.
+"""Keeps track of each member's current address, and finds out which member a connecting node is.
 
 The rest of the engine knows a member by its name (see `messages.member_names`), which a configuration ties to one node
 id. With `discover`, a directory may be opened at another address. That changes no name and no configuration.
@@ -11,8 +11,9 @@ Rules:
 
 1. A connection belongs to the member whose node id the other side has, whatever its address. So every vote and every
    acknowledgement counts for the directory that has stored it.
-2. An address only says where to call. A wrong one costs a call, so it needs no commit. A node takes it from the
-   member's own connection and, while there is none, from `discover` and from its peers' reports.
+2. An address only says where to connect. A wrong one costs just a failed attempt, so addresses are not committed to the
+   log. A node takes a member's address from the member's own connection and, while there is none, from `discover` and
+   from its peers' reports.
 3. When a connection ends, a node records the last committed entry that it knows to be on that member's disk, and tells
    its peers. Committed entries are never truncated. So a directory that lacks this entry is an older copy, and at
    another address it is refused for good. At the same address it may just have lost power, and gets the entries again.
@@ -35,7 +36,7 @@ class Addresses:
         self._state = state
 
     def name_of(self, node_id: str, address: str) -> str | None:
-        """Return the name of the node with this id at this address, or None if it can't be a member (rule 1).
+        """Return the name of the node with this id at this address, or None if it can't be a member.
 
         If no configuration has the id, the node is named after its address. The caller must then check that no other
         node was seen at that address before.
@@ -59,7 +60,7 @@ class Addresses:
         self._record(peer, peer.process.node_id, address)
 
     def found(self, node_id: str, address: str) -> None:
-        """Call the member with this id at this address from now on, unless it is connected."""
+        """Record the address at which the member with this id was found, unless the member is connected."""
         state = self._state
         name = state.configurations.name_of(node_id)
         if name is None:

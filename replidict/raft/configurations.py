@@ -207,7 +207,7 @@ class Configurations:
         """Put the configurations in new log entries in force (rule 1). Returns whether any was new."""
         count_before = len(self._known)
         for entry in entries:
-            # An entry is old news if this node has already adopted that configuration or a later one (rule 4).
+            # Skip the entry if this node has already adopted that configuration or a later one (rule 4).
             if cmd.is_configuration(entry.command) and entry.index > self.current.index:
                 configuration = cmd.decode_at(entry.index, entry.command)
                 if isinstance(configuration, Configuration):

@@ -149,9 +149,9 @@ class DigestComparison:
         listing = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
         self._state.warn(
             "digests",
-            f"the members differ at entry {index} of the log, and no majority of the voters agrees: {listing}. One of "
-            "them has a wrong state, and nobody knows which: all go on. Compare their data, then remove the wrong one "
-            "from the cluster, keep its directory, and let it join with a new one",
+            f"the members differ at entry {index} of the log, and no majority of the voters agrees: {listing}. It is "
+            "unknown whose data is wrong, so all of them keep running. Compare their data. Then remove the wrong "
+            "member from the cluster, keep its directory, and let it join again with a new directory",
             logging.ERROR,
         )
 
@@ -236,8 +236,8 @@ class DigestComparison:
             if comparison.agreed == mine:
                 self._state.warn(
                     f"the digest of {who}",
-                    f"{who} has diverged: its state at entry {index} of the log is not that of the majority. It stops "
-                    "when it hears that. Keep its directory, which may have the only copy of some writes: see its log",
+                    f"{who} has diverged: its state at entry {index} of the log is not that of the majority, so it "
+                    "will stop. Keep its directory, which may have the only copy of some writes, and see its log",
                     logging.ERROR,
                 )
 
@@ -305,5 +305,5 @@ class DigestComparison:
             f"{right.hex()})"
         )
         if self._same_at:
-            finding += f". It was the same at entry {self._same_at} still"
+            finding += f". It still matched at entry {self._same_at}"
         stop_diverged(self._state, finding)

@@ -23,7 +23,7 @@ def stop_diverged(state: RaftState, finding: str) -> NoReturn:
     paths = shlex.join([str(state.directory), f"{state.directory}-restored"])
     text = (
         f"{address} has diverged: {finding}. It has stopped and serves nothing. Keep its directory, which may have the "
-        f"only copy of some writes: `replidict restore {paths}` makes a dict of it that you can compare with the "
+        f"only copy of some writes: `replidict restore {paths}` turns it into a dict that you can compare with the "
         f"cluster's. To bring this node back, remove {address} from the cluster, then start it with a new directory "
         "and join="
     )
@@ -36,7 +36,7 @@ def check_conflict(state: RaftState, index: int) -> None:
     if index <= state.commit_index:
         stop_diverged(
             state,
-            f"the leader's log differs from entry {index} on, which is committed here up to {state.commit_index}",
+            f"the leader's log differs from entry {index} on, but this node has committed up to {state.commit_index}",
         )
 
 

@@ -63,7 +63,7 @@ class Duplicates:
         links = self._links_to(peer, process.node_id)
         is_connected_here = state.address in links
         has_rival = any(link.process != process for link in links.values())
-        if not is_connected_here and not has_rival:  # rule 1
+        if not is_connected_here and not has_rival:
             return None
         self._note_refused(peer, process, links)
         address = state.address_of(peer.address)

@@ -1,4 +1,4 @@
-"""Elects leaders, tells a busy leader from a crashed one, and stops nodes whose cluster was recovered elsewhere."""
+"""Runs leader elections, detects a crashed leader, and stops the nodes of a cluster that `recover` has replaced."""
 
 from __future__ import annotations
 
@@ -76,8 +76,8 @@ class Elections:
         self._led_at: float | None = None  # when this node last was the leader or heard from one
         self._abstain_until = -inf
         self.is_held_back = False
-        """Set while this founder must not found its cluster. It is independent of `abstain`, so neither lifts the
-        other."""
+        """Set while this founder must not create its cluster yet. This and `abstain` each keep the node out of
+        elections, independently."""
         self._hurried_until = -inf  # see `_hurried`
         self._busy_at = -inf  # when this node was last too busy to read messages
         self._deadline = state.clock()  # of the election timer
@@ -145,7 +145,7 @@ class Elections:
         if state.role is LEADER and term == state.term:
             raise StorageError(
                 f"{state.store.file.name}: {state.address_of(peer.address)} leads term {term}, and so does this "
-                "node: one of the two has lost its vote; this node stops"
+                "node. A member must have lost the record of its vote; this node stops"
             )
         if state.term != term or state.leader != peer.address or state.role is not Role.FOLLOWER:
             self.step_down(term, peer.address)
@@ -172,7 +172,7 @@ class Elections:
         state = self._state
         now = state.clock()
         logger.info(
-            "%s: the process of %s, which led term %d, has ended",
+            "%s: the process of %s, the leader of term %d, has ended",
             state.own_address,
             state.address_of(state.leader or ""),
             state.term,
@@ -354,13 +354,14 @@ class Elections:
 
     @property
     def abstains(self) -> bool:
-        """Whether this node must not vote or stand for election at the moment (rule 7)."""
+        """Whether this node must stay out of elections for now, because a leader might create a second cluster."""
         if self.led_at is not None:
             return False  # once it has had a leader, its cluster is known to be alive
         return self.is_held_back or self._state.clock() < self._abstain_until
 
     def _may_vote(self, peer: Peer, message: RequestVote, asked: int) -> bool:
-        """Whether this node may vote for `peer` as the leader of the term `asked` (rules 1 and 2)."""
+        """Whether this node may vote for `peer` as the leader of the term `asked`. The candidate's log must be up to
+        date, and a node votes only once per term."""
         state = self._state
         log = state.log
         if (message.last_term, message.last_index) < (log.last_term, log.last_index):
@@ -496,7 +497,7 @@ class LeaderDeath:
 
 # -- superseded -------------------------------------------------------------------------------------------------------
 #
-# Stops a node whose cluster was recovered elsewhere: the cluster had lost its quorum, and a new one was founded from
+# Stops a node whose cluster was recovered elsewhere: the cluster had lost its quorum, and a new one was created from
 # one member's disk (see `storage.offline` and `node.cluster.supersede_notifier`).
 #
 # Rules:
@@ -558,7 +559,7 @@ class Superseded:
         has_waited_enough = now - self._waiting_since >= LEADERLESS_TIMEOUTS * timeout
         if has_waited_enough:
             self._stop(notice)
-        if led_at is None:  # this node abstains, so it also gives up any election that it has begun
+        if led_at is None:  # this node abstains, so it also abandons any election that it has begun
             self._elections.step_down(state.term)
 
     def _note_notice(self, now: float, led_at: float | None) -> None:
@@ -583,11 +584,11 @@ class Superseded:
         state = self._state
         return (
             f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
-            f"founded {notice.successor}; but the old cluster lives: {state.own_address} has a leader there. There "
-            f"are two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
-            f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
-            "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
-            "nodes of the old one"
+            f"created the cluster {notice.successor}. But the old cluster lives: {state.own_address} has a leader "
+            "there. There are two clusters now, and neither gets the other's writes. To keep the old cluster, stop "
+            f"{notice.founder}, remove {notice.address} from the old cluster, and let that node join again with an "
+            "empty directory. Keep its present directory, which has the writes made to the new cluster. To keep the "
+            "new cluster, stop all nodes of the old one"
         )
 
     def _check_founder(self, notice: SupersedeRequest) -> None:
@@ -602,6 +603,6 @@ class Superseded:
         is_trusted = is_same_cluster and (is_member or knows_newer_members)
         if not is_trusted:
             raise ReplidictError(
-                f"{notice.founder} says that it was the node {notice.node_id} at {notice.address} of the cluster "
-                f"{notice.cluster_id}, when that lost its quorum: {state.own_address} knows no such member, and goes on"
+                f"{notice.founder} claims to have recovered the cluster {notice.cluster_id} as its member "
+                f"{notice.node_id} at {notice.address}. {state.own_address} knows no such member, and keeps running"
             )

@@ -66,7 +66,7 @@ MakeTransport = Callable[["Engine", Node, set[Node]], TransportInterface]
 (here always an empty set)."""
 
 _NO_LINEAGE = msg.Lineage()
-"""What a release before 0.8.0 says about itself."""
+"""The lineage of a node whose release, before 0.8.0, sends none."""
 
 
 class Engine:
@@ -398,11 +398,11 @@ class Engine:
         return self.roster.lineage()
 
     def has_missed_changes(self, theirs: msg.Lineage) -> bool:
-        """Whether a node with this lineage has a later list of this cluster's members. If it is at the address of
-        another member, it may have replaced that one while this node was away.
+        """Whether the node with the lineage `theirs` has a newer list of this cluster's members than this node.
 
-        It may also be a wiped founder that has begun a second cluster, whose list this node must not adopt. So it must
-        have the same origin, unless this node has joined and has not received anything yet.
+        If so, and it is at another member's address, it may have replaced that member while this node was away. But it
+        may also be a founder that has lost its disk and created a second cluster. So it must have the same origin as
+        this node, unless this node has just joined and has no log yet.
         """
         own = self.lineage()
         if not theirs.origin or theirs.members_index <= own.members_index or self.roster.is_foreign(theirs):
@@ -411,9 +411,12 @@ class Engine:
         return theirs.origin == own.origin or has_only_joined
 
     def may_be_foreign(self, theirs: msg.Lineage) -> bool:
-        """Whether a node with this lineage may belong to a second cluster that wiped founders have begun. That includes
-        a node that has joined and has no origin yet. It can't be told for a release before 0.8.0, which sends no
-        lineage, and only by the roster while this node's origin may still change."""
+        """Whether the node with the lineage `theirs` may belong to a second cluster, which founders have created after
+        losing their disks.
+
+        That includes a node that has joined and has no origin yet. Only the rosters are compared if the node sends no
+        lineage (before 0.8.0), or while this node's origin may still change.
+        """
         if self.roster.is_foreign(theirs):
             return True
         if theirs == _NO_LINEAGE or self.machine.level < FINAL_ORIGIN_LEVEL:
@@ -496,7 +499,7 @@ class Engine:
     # -- members ----------------------------------------------------------------------------------------------------
 
     def enter(self) -> None:
-        """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
+        """Begin to work with the members in the store, because this node has just created or joined their cluster."""
         self._use_stored_configuration()
         self.autopilot.logged = self.state.members  # don't report the changes from before this node was a member
         self.replicated_log.follow_configuration()  # connects to the other members
@@ -528,7 +531,7 @@ class Engine:
         )
 
     def _announcement(self) -> msg.MembersAre:
-        """Return the list of members for a connected peer. Other nodes must not merge the roster."""
+        """Return the list of members together with the roster, which only connected members may be sent."""
         return replace(self.members_are(), roster=self.roster.node_ids)
 
     def _announce_members(self) -> None:
@@ -606,7 +609,7 @@ class Engine:
         if known_id is None or known_id == node_id:
             return None
         if self.state.members.autopilot is not None:  # the cluster replaces members by itself, so give no advice
-            return f"another node than that member answers at {self.address_of(address)}"
+            return f"another node than the expected member answers at {self.address_of(address)}"
         # The advice comes first, because the refused node gets only the first 300 characters.
         return (
             f"{address} has lost its disk. Mount its volume, or remove it from the cluster and let it join anew. "
@@ -626,13 +629,12 @@ class Engine:
         self.roster.on_identity_conflict(witness, theirs)
 
     def _stop_as_second_cluster(self, witness: str) -> NoReturn:
-        """Raise `StorageError`, because `witness` belongs to an earlier cluster that was founded at this address."""
+        """Raise `StorageError`, because `witness` belongs to an earlier cluster that was created at this address."""
         text = (
-            f"{witness} belongs to the cluster that was founded at {self.address}, and knows it as another node: "
-            "the disk of that one was lost or replaced, and this node would be a second cluster under the same "
-            "name. It has stopped; what was written to it is in this directory alone. To come back, remove "
-            f"{self.address} from the cluster, by way of {witness}, then start this node with a new directory "
-            "and join="
+            f"{witness} belongs to the cluster that was created at {self.address}, and knows another node at that "
+            "address. That node's disk was lost or replaced, so this node would be a second cluster, and has stopped. "
+            "Anything that was written to this node exists only in this directory. To come back, remove "
+            f"{self.address} from the cluster through {witness}, then start this node with a new directory and join="
         )
         # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
         # member connects to it to report the conflict again.

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. Only the leader knows how far each voter is, so it counts, and sends the result with every `AppendEntries`. A node
-   that has no connection to a leader reports 0.
+1. Only the leader knows each voter's progress, so it does the counting, and sends the result with every
+   `AppendEntries`. A node that has no connection to a leader reports 0.
 2. A voter counts only if it could help to commit the next write: it is connected, answers, keeps up with the log, has
    room on its disk, and has not said that it is closing.
 3. The leader may be among the voters that are lost. So one of the rest must be connected to a majority.

@@ -7,7 +7,8 @@ Rules:
 
 1. Each follower tells the leader its `Fitness` with every acknowledgement. Nodes that lag behind, are closing, have a
    full disk or reach fewer members than the leader are never chosen.
-2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
+2. A node with priority 0 (a *tie-breaker*) leads only if no other node can. Among the others, speed matters more than
+   priority (see `choose`).
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once.
    A slow disk must still be slow in a commit after that time, because an idle node has only old measurements. Commits
    that are slow only because they are large don't count (see `RecentCommits.batching`).
@@ -49,13 +50,13 @@ CHECK_EVERY = 0.25
 """How often the leader compares itself with the others, in seconds."""
 
 STEADY = 3.0
-"""For how many seconds a reason must hold before the leader acts on it (rule 3)."""
+"""For how many seconds a reason must hold before the leader acts on it."""
 
 RETRY_AFTER = 10.0
 """How long the leader waits after a transfer that failed, in seconds. Each attempt holds up writes."""
 
 REST = 60.0
-"""How long the first rest lasts, in seconds (rule 4)."""
+"""For how many seconds a node that has handed over is not chosen again (its *rest*), the first time."""
 
 MOST_DOUBLINGS = 6
 """How often the rest may double. The longest one lasts about an hour."""
@@ -226,7 +227,8 @@ class RecentCommits:
 
 
 class HandoverJudge:
-    """Decides whether the leader hands over (rules 2, 3 and 6). It only knows what it is told, including the time."""
+    """Decides whether the leader hands over. It has no access to the node: the measurements and the time are passed
+    in."""
 
     def __init__(self, commits: RecentCommits) -> None:
         self._commits = commits
@@ -336,7 +338,7 @@ class Handover:
         self._was_leader = False  # at the previous tick
         self._previous_commit_index = 0  # at the previous check
         self._begun_for: Reason | None = None  # the reason for the transfer in progress; None if it was requested
-        self._rest_until = -inf  # rule 4
+        self._rest_until = -inf  # until then, it refuses to take over
         self._handovers = 0  # the recent handovers in the cluster, up to and including this node's last one
         self._demoted_until = -inf  # until then, its priority counts as at most 1 (rule 5)
         self._losses = 0  # how often this node has recently lost leadership without handing over
@@ -358,7 +360,8 @@ class Handover:
             self._check(now)
 
     def _notice_role_change(self, now: float) -> None:
-        """If this node has stopped leading, tell a handover from a loss: it has handed over if a transfer was open."""
+        """If this node has stopped leading, record that: as a handover if a transfer was in progress, and otherwise as
+        a loss."""
         is_leader = self._state.is_leader
         is_transferring = self._transfer.target is not None
         if not is_transferring:

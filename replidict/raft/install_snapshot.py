@@ -70,7 +70,7 @@ SNAPSHOT = "who gets a snapshot"
 """The key in `Store.wanted_after` under which the leader keeps its log for the followers that get a snapshot."""
 
 GIVE_UP_AFTER = 20
-"""For how many election timeouts a disconnected peer can delay the compaction of the log, at least."""
+"""A snapshot, and the log after it, are kept for a disconnected peer for at least this many election timeouts."""
 
 CATCH_UP = 4
 """While the leader keeps the log for a follower, the log may exceed its usual size by at most this many times the size
@@ -216,7 +216,7 @@ class InstallSnapshot:
             self._failed(error)
 
     def _failed(self, error: Exception) -> None:
-        """Give up a snapshot that can't be created or read: delete it, stop sending it, and log which followers are
+        """Abandon a snapshot that can't be created or read: delete it, stop sending it, and log which followers are
         waiting. After `RETRY_PAUSE`, the next one may be created (rule 5)."""
         state = self._state
         self._drop_current()
@@ -228,8 +228,8 @@ class InstallSnapshot:
         who = ", ".join(sorted(waiting)) or "a follower"
         state.warn(
             "snapshots",
-            f"{who} needs a snapshot, which could not be made or read: {error}. This node goes on, "
-            f"and tries again every {RETRY_PAUSE:g} s: see to its directory {self._directory}",
+            f"{who} needs a snapshot, which could not be made or read: {error}. This node keeps running, "
+            f"and tries again every {RETRY_PAUSE:g} s. Check its directory {self._directory}",
             logging.ERROR,
         )
 
@@ -280,7 +280,7 @@ class InstallSnapshot:
 
     def _send_chunks(self, peer: Peer) -> None:
         """Send a peer the next chunks of the snapshot, until `WINDOW_CHUNKS` are unacknowledged or its send queue is
-        full. If the file can't be read, the snapshot is given up."""
+        full. If the file can't be read, the snapshot is abandoned."""
         current = self._current
         file = self._file
         progress = peer.progress
@@ -446,7 +446,7 @@ class InstallSnapshot:
         state.warn(
             "incoming snapshots",
             f"this node needs a snapshot from {peer.address}, and can't write or read it: {error}. It asks again every "
-            f"{RETRY_PAUSE:g} s, and its copy of the dict is old until then: see to its directory {self._directory}",
+            f"{RETRY_PAUSE:g} s, and its copy of the dict is stale until then. Check its directory {self._directory}",
             logging.ERROR,
         )
 
@@ -563,7 +563,7 @@ def _read_chunk(file: BinaryIO, offset: int) -> bytes:
     file.seek(offset)
     data = file.read(CHUNK_BYTES)
     if not data:
-        raise OSError("it has become shorter")
+        raise OSError("the file has become shorter")
     return data
 
 

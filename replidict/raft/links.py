@@ -2,14 +2,14 @@
 
 Rules:
 
-1. A node sends a new report (`LinksAre`) to its peers whenever its connections, its leader or its hold on the
-   feature level change (see `node.feature_level`).
+1. A node sends a new report (`LinksAre`) to its peers whenever its connections or its leader change, or its reasons to
+   keep the feature level from rising (see `node.feature_level`).
 2. A peer's report counts only while that peer is connected. So no report outlives the link that it describes by much
    more than the silence timeout.
 3. The reports explain failures, find second processes (see `raft.duplicates`), and spread new addresses (see
    `raft.addresses`). Raft itself doesn't use them.
-4. They also name the members that were closed, because a node that joins later may become the leader. A node believes
-   that unless it knows another process of that member.
+4. They also name the members that were closed, because a node that joins later may become the leader. A node accepts
+   such a report unless it has seen another process of that member.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Links:
         self.changed = False
         """Set when the report may differ from the one that a peer was sent."""
         self.level_holds: dict[int, str] = {}
-        """The feature levels that this node holds, each with the reason."""
+        """The feature levels that this node keeps the cluster from rising to, each with the reason."""
         self._reported_leader: str | None = None
 
     def hold_levels(self, holds: dict[int, str]) -> None:

@@ -32,10 +32,10 @@ class RoundTrip:
         self.round = inf  # the round of the message that is being timed
         self._sent_at = inf
         self._last: float | None = None
-        self.late_since: float | None = None  # when the present spell of late answers began
+        self.late_since: float | None = None  # when the current period of late answers began
         self.late_at = -inf  # when an answer was last late
         self.longest = 0.0  # since `late_since`
-        self.is_logged = False  # whether that spell has been logged
+        self.is_logged = False  # whether that period has been logged
 
     def start(self, number: int, now: float) -> None:
         """Begin to time the message that is sent now, which is the peer's first of the round `number`."""
@@ -155,7 +155,7 @@ class Peer:
 
         # For `SlowLinks`:
         self.round_trip = RoundTrip()
-        self.delay = 0.0  # the longest wait during the last spell of late answers
+        self.delay = 0.0  # the longest wait during the last period of late answers
         self.delayed_at = -inf
 
         # For `Links`, the last reports that were exchanged over the current connection:

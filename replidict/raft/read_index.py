@@ -187,7 +187,7 @@ class ReadIndex:
 
     def on_confirm_leader(self, peer: Peer, message: ConfirmLeader) -> None:
         """Follower: answer a leader that asks whether there is a higher term. The answer is this node's term. Unless
-        the sender's term is over, this node also takes it for the leader, and postpones its next election."""
+        the sender's term is over, this node also accepts it as the leader, and postpones its next election."""
         state = self._state
         # Follow the sender if its term is new, or if this node doesn't know the leader of the current term yet.
         if message.term > state.term or (message.term == state.term and state.leader is None):

@@ -282,7 +282,7 @@ class Reconfiguration:
             self._change_members(change, answer)
 
     def _change_members(self, change: AddMember | RemoveMember, answer: Answer) -> None:
-        """Leader: append the configuration that a change leads to; `settle` answers when its fate is known. If the
+        """Leader: append the configuration that a change leads to; `settle` answers when the outcome is known. If the
         change is refused or needless, answer at once instead."""
         outcome = self._added(change) if isinstance(change, AddMember) else self._removed(change)
         if isinstance(outcome, MemberSet):
@@ -381,8 +381,8 @@ class Reconfiguration:
                 "first, then let it join again"
             )
         return "never", (
-            f"{address} is a founding member, and nobody knows whether this node was it: start it as the other "
-            "founders were, with peers=, or remove it from the cluster first, then let it join again"
+            f"{address} is a founding member, and the cluster can't verify that this node is that member. Start it "
+            "with peers=, like the other founders, or remove it from the cluster first, then let it join again"
         )
 
     def _with_member(self, address: str, change: AddMember) -> MemberSet:
@@ -454,8 +454,8 @@ class Reconfiguration:
         if must_protect_quorum and missing:
             return "later", (
                 f"without {address} there would be no majority: {', '.join(missing)} can't be reached, out of the "
-                f"{counted(len(wanted.voters), 'voter')} that would be left; start them again, or remove those "
-                "first that are lost (forced, everything would stand still until they are back)"
+                f"{counted(len(wanted.voters), 'voter')} that would be left. Restart those, or first remove the ones "
+                "that are gone for good. If you force this removal, the cluster is unavailable until they are back"
             )
         return wanted
 

@@ -272,7 +272,7 @@ class Replication:
 
     def on_append_reply(self, peer: Peer, message: AppendReply) -> None:
         """Leader: handle a follower's reply, which acknowledges entries or reports that earlier ones are missing.
-        Either kind also tells how the follower is doing, and confirms that this node is still its leader."""
+        Either kind also reports how the follower is doing, and confirms that this node is still its leader."""
         state = self._state
         if message.term != state.term:
             self._elections.see_term(message.term)
@@ -317,8 +317,8 @@ class Replication:
         progress = peer.progress
         if message.match_index < progress.match_index:
             logger.warning(
-                "%s: %s lacks entries that it had acknowledged, up to %d: a power cut took them, or an older copy "
-                "of its directory was put back. It gets them again",
+                "%s: %s lacks entries that it had acknowledged, up to %d: they were lost in a power cut, or an older "
+                "copy of its directory was put back. They are sent again",
                 state.own_address,
                 state.address_of(peer.address),
                 progress.match_index,
@@ -602,7 +602,7 @@ class Forwarding:
         """Append a command that a follower has forwarded, or refuse it if this node is not the leader."""
         state = self._state
         if not cmd.may_be_proposed(message.command):
-            why = f"ignored a proposal of {peer.address} that is neither a write nor a session of this release"
+            why = f"ignored a command from {peer.address}: this release doesn't know it as a write or a new session"
             state.warn(f"proposals of {peer.address}", why)
         elif state.is_leader:
             command = message.command

@@ -1,18 +1,19 @@
-"""Keeps apart the histories that founders can create or fork when they lose their directories.
+"""Keeps a node from connecting to members that have a different log history.
 
-Any two majorities share an address. So two histories have counted on two different nodes at some address, and the
-*roster*, which maps the founders' names to their node ids, tells them apart.
+A second history can arise when founders, the first members of a cluster, lose their directories and start again empty.
+Any two majorities share an address, so two histories must have had different nodes at some address. The *roster* maps
+the founders' names to their node ids, and so distinguishes the histories.
 
 Rules:
 
 1. A leader enters itself and each connected founder in its roster before it sends entries. No entry ever changes.
 2. Connected nodes merge their rosters. A roster is sent before the log entries that rely on it, and stored with them.
 3. Nodes whose rosters or origins contradict each other don't connect, and both report that.
-4. A founder *stands aside* if a member knows another node at its address, unless the founder has the same history as
-   that *witness*, or knows another node at the witness's address. It then connects to nobody, until the witness
-   accepts it or is emptied. Neither silence nor a restart ends that.
-5. Once a node has a term, it pins the ids of its connected peers, because a leader before 0.9.0 keeps no roster. The
-   roster overrides those pins.
+4. If a member knows another node at a founder's address, that member is a *witness*, and the founder *stands aside*: it
+   connects to nobody until the witness accepts it or is emptied. Neither silence nor a restart ends that. A founder
+   doesn't stand aside if it has the same history as the witness, or knows another node at the witness's address.
+5. Once a node has a term, it stores (*pins*) the ids of its connected peers, because a leader before 0.9.0 keeps no
+   roster. The roster overrides those ids.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from replidict.raft.peer import Peer
 from replidict.raft.state import RaftState
 
 REPORTED_FOR = 30.0
-"""How long the status names another history or cluster after it was last met, in seconds."""
+"""How long the status lists a node of another history or cluster after the last contact, in seconds."""
 
 
 class Roster:
@@ -53,12 +54,13 @@ class Roster:
 
     @property
     def node_ids(self) -> dict[str, str]:
-        """The ids of the founders on which this node's history has counted, by name."""
+        """The roster: the node ids of the founders that took part in this node's history, by name."""
         return self._member.pins.roster
 
     @property
     def witnesses(self) -> list[str]:
-        """The members for which this node stands aside. Thread-safe."""
+        """The members that know another node at this address. While there is one, this node stands aside: it connects
+        to nobody. Thread-safe."""
         return self._member.pins.witnesses
 
     def other_histories(self) -> list[str]:
@@ -72,7 +74,7 @@ class Roster:
     # -- keeping the roster -------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Record the ids of the peers on which this node is about to count (rules 1 and 5)."""
+        """Store the ids of the connected founders that no configuration has. A leader also adds them to the roster."""
         state = self._state
         if not state.term or not state.peers:
             return
@@ -121,7 +123,7 @@ class Roster:
         return Lineage(origin, self._state.committed_members.index, self._machine.level, _checksums(self.node_ids))
 
     def is_foreign(self, theirs: Lineage) -> bool:
-        """Whether a node with this lineage certainly has another history (rule 3)."""
+        """Whether a node with this lineage certainly has another history: its roster or its origin differs."""
         level = self._machine.level
         # An old leader may replace the origin while it raises the level, and one of the two nodes may lag behind that.
         origins_are_comparable = level == theirs.level or min(level, theirs.level) >= FINAL_ORIGIN_LEVEL
@@ -150,10 +152,10 @@ class Roster:
             self._met_at = {other: met_at for other, met_at in self._met_at.items() if other != name}
 
     def refusal(self, name: str, theirs: Lineage, is_last_check: bool) -> str | None:
-        """Return why a member is refused (rules 3 and 4), or None if it is accepted.
+        """Return why a member is refused, or None if it is accepted.
 
-        A caller with another history is refused only in the last check. Until then, it can say that it knows another
-        node at this address.
+        A member with another history is refused only in the last check of the handshake, so that it first has a chance
+        to report that it knows another node at this address.
         """
         address = self._state.own_address
         if self.is_foreign(theirs):
@@ -170,14 +172,14 @@ class Roster:
     # -- standing aside -----------------------------------------------------------------------------------------------
 
     def on_identity_conflict(self, witness: str, theirs: Lineage) -> None:
-        """Handle a node's report that it knows another node at this address (rule 4). A stranger can't make one,
-        because this node has refused it first."""
+        """Handle a report from `witness` that it knows another node at this address. If this node is a founder, it may
+        have to stand aside (rule 4). The witness has the expected node id, or this node would have refused it."""
         state = self._state
         has_other_history = self.is_foreign(theirs) or self._has_other_origin(theirs)
         if has_other_history:
             self._report(witness)
         if state.log.last_index and not has_other_history:
-            return  # the witness has missed that the cluster counts on this node, or runs a release without rosters
+            return  # the witness has an outdated roster, or runs a release without rosters
         is_founder = not self._member.joined_at and state.members.autopilot is None
         if is_founder and witness in state.peers and witness not in self.witnesses:
             self._stand_aside(witness)
@@ -202,7 +204,7 @@ class Roster:
 
 
 def _checksums(roster: Mapping[str, str]) -> dict[int, int]:
-    """Return a roster as a `Hello` has it, which is small and not encrypted."""
+    """Return a roster as checksums, for a `Hello`, which must be small and is not encrypted."""
     return {crc32(name.encode()): crc32(node_id.encode()) for name, node_id in roster.items()}
 
 

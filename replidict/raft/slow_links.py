@@ -7,13 +7,13 @@ Rules:
 
 1. An answer is late after `LATE_HEARTBEATS` heartbeats. A *slowdown* begins when the majority is late, and ends when
    it has not been late for `CALM` seconds.
-2. The leader hands over if the slowdown has lasted for `LASTING` seconds, a voter has passed a trial, and the majority
-   is still late. A single large entry therefore causes no handover: the request for the trial queues up behind that
-   entry, and by the time it is answered, the majority is no longer late.
-3. The leader asks each voter for a *trial*, in which that voter sends the others as many bytes as the leader has had in
-   flight. The voter passes if a majority answers it `FASTER` times as fast as the leader is answered, `REPEATS` times
-   in a row. A trial writes nothing to disk, so the voter's slowest recent commit is added to its time.
-4. Trials add to the load, so the pause between them doubles while the slowdown lasts.
+2. The leader hands over if the slowdown has lasted for `LASTING` seconds, a voter has passed a speed test, and the
+   majority is still late. A single large entry therefore causes no handover: the request for the test queues up behind
+   that entry, and by the time it is answered, the majority is no longer late.
+3. The leader asks each voter for a *speed test*, in which that voter sends the others as many bytes as the leader has
+   had in flight. The voter passes if a majority answers it `FASTER` times as fast as the leader is answered, `REPEATS`
+   times in a row. A test writes nothing to disk, so the voter's slowest recent commit is added to its time.
+4. Tests add to the load, so the pause between them doubles while the slowdown lasts.
 5. The leader also times a few messages per second to each member, and logs a member that keeps answering late.
 6. A bad link looks fine once the programs have moved away from it. So the leader remembers a member that has been much
    later than another, for `replidict members`.
@@ -48,13 +48,13 @@ FASTER = 4
 """A link is much faster than another if it is this many times as fast."""
 
 REPEATS = 3
-"""How many rounds a trial has (rule 3)."""
+"""How many rounds a speed test has."""
 
 FIRST_PAUSE = 1.0
-"""The seconds between the first trial and the second (rule 4)."""
+"""The pause after the first speed test of a slowdown, in seconds."""
 
 LONGEST_PAUSE = 60.0
-"""The most seconds between two trials (rule 4)."""
+"""The longest pause between two speed tests, in seconds."""
 
 TRIAL_LEVEL = 7
 """The feature level of the first release that knows `TryLinks`."""
@@ -67,26 +67,26 @@ class _Slowdown:
     term: int
     began_at: float
     last_late_at: float = -inf
-    next_trial_at: float = -inf
-    pause: float = FIRST_PAUSE  # after the next trial
+    next_test_at: float = -inf
+    pause: float = FIRST_PAUSE  # after the next test
     most_in_flight: dict[str, int] = field(default_factory=dict)  # in bytes, by peer
-    passed: set[str] = field(default_factory=set)  # the voters that have passed their last trial
+    passed: set[str] = field(default_factory=set)  # the voters that have passed their last test
 
     def is_over(self, term: int, now: float) -> bool:
         """Whether the term has changed, or the majority has not been late for `CALM` seconds."""
         return self.term != term or now >= self.last_late_at + CALM
 
-    def schedule_next_trial(self, now: float) -> None:
-        """Set the time of the next trial, and double the pause after it, because trials add to the load (rule 4)."""
-        self.next_trial_at = now + self.pause
+    def schedule_next_test(self, now: float) -> None:
+        """Set the time of the next test, and double the pause after it, because tests add to the load (rule 4)."""
+        self.next_test_at = now + self.pause
         self.pause = min(2 * self.pause, LONGEST_PAUSE)
 
 
 class SlowLinks:
     """Finds out whether another voter has much faster links than the leader.
 
-    While the majority answers the leader late (a *slowdown*), the leader asks each voter for a *trial*: the voter sends
-    the others a similar load, and passes if a majority answers it much sooner. This class implements both sides.
+    While the majority answers the leader late (a *slowdown*), the leader asks each voter for a *speed test*: the voter
+    sends the others a similar load, and passes if a majority answers it much sooner. This class implements both sides.
     """
 
     def __init__(
@@ -104,10 +104,10 @@ class SlowLinks:
     # -- the leader ---------------------------------------------------------------------------------------------------
 
     def check(self, now: float) -> set[str]:
-        """Leader: measure how late the peers answer, and ask for trials during a slowdown. Call this a few times per
-        second.
+        """Leader: measure how late the peers answer, and ask for speed tests during a slowdown. Call this a few times
+        per second.
 
-        Returns the voters that should take over: those that have passed a trial, once the slowdown has lasted.
+        Returns the voters that should take over: those that have passed a test, once the slowdown has lasted.
         """
         for peer in self._state.peers.values():
             self._watch(peer, now)
@@ -115,15 +115,15 @@ class SlowLinks:
         if self.majority_wait <= self._late_after:
             return set()
         slowdown = self._note_slowdown(now)
-        if now >= slowdown.next_trial_at:
-            slowdown.schedule_next_trial(now)
-            self._ask_for_trials(slowdown)
+        if now >= slowdown.next_test_at:
+            slowdown.schedule_next_test(now)
+            self._ask_for_tests(slowdown)
         if now < slowdown.began_at + LASTING:
             return set()  # the slowdown may still pass by itself
         return slowdown.passed
 
     def _note_slowdown(self, now: float) -> _Slowdown:
-        """Record that the majority is late, and the most bytes in flight to each peer, which set the size of its trial.
+        """Record that the majority is late, and the most bytes in flight to each peer, which set the size of its test.
         Returns the slowdown that this continues or begins."""
         state = self._state
         slowdown = self._slowdown
@@ -132,7 +132,7 @@ class SlowLinks:
             self._slowdown = slowdown
         slowdown.last_late_at = now
         for address, peer in state.peers.items():
-            most_so_far = slowdown.most_in_flight.get(address, 1)  # a trial sends at least one byte
+            most_so_far = slowdown.most_in_flight.get(address, 1)  # a test sends at least one byte
             slowdown.most_in_flight[address] = max(most_so_far, peer.progress.in_flight_bytes)
         return slowdown
 
@@ -145,7 +145,7 @@ class SlowLinks:
         return trips[peer.address] > FASTER * fastest
 
     def _watch(self, peer: Peer, now: float) -> None:
-        """Keep measuring a peer's round trips, and track its spells of late answers. A spell ends when no answer has
+        """Keep measuring a peer's round trips, and track its periods of late answers. A period ends when no answer has
         been late for `CALM` seconds."""
         trip = peer.round_trip
         is_being_timed = trip.round != inf
@@ -158,10 +158,10 @@ class SlowLinks:
 
     def _on_late(self, peer: Peer, seconds: float, now: float) -> None:
         """Record that a peer takes `seconds` to answer, which is late. If that goes on, remember the delay for
-        `replidict members` (rule 6), and later log it, once per spell (rule 5)."""
+        `replidict members` (rule 6), and later log it, once per period (rule 5)."""
         trip = peer.round_trip
         trip.late_at = now
-        if trip.late_since is None:  # a new spell of late answers begins
+        if trip.late_since is None:  # a new period of late answers begins
             trip.late_since = now
             trip.longest = 0.0
             trip.is_logged = False
@@ -176,21 +176,21 @@ class SlowLinks:
             text = f"{peer.address} takes {seconds:.2f} s to answer: the link to it is slow, or either end is busy"
             self._state.warn(f"the link to {peer.address}", text)
 
-    def _ask_for_trials(self, slowdown: _Slowdown) -> None:
+    def _ask_for_tests(self, slowdown: _Slowdown) -> None:
         """Ask each voter to show that it can send a majority as many bytes as the leader has had in flight to it,
         `FASTER` times as fast as the leader (rule 3). The results go into `slowdown.passed`."""
         for peer in self._other_voters():
             if peer.release is None or peer.release.level < TRIAL_LEVEL:
-                continue  # its release doesn't know trials
+                continue  # its release doesn't know tests
             in_flight = slowdown.most_in_flight[peer.address]
             size = min(in_flight, TRIAL_BYTES)
             time_for_all_bytes = self.majority_wait / FASTER
-            within = time_for_all_bytes * size / in_flight  # a smaller trial gets less time, in proportion
+            within = time_for_all_bytes * size / in_flight  # a smaller test gets less time, in proportion
             on_reply = partial(self._on_tried, slowdown, peer.address)
             self._outbox.ask(peer, TryLinks, on_reply, size, within)
 
     def _on_tried(self, slowdown: _Slowdown, address: str, reply: LinksTried | None) -> None:
-        """Record the result of a voter's trial. A lost request counts as a failure."""
+        """Record the result of a voter's test. A lost request counts as a failure."""
         if reply is not None and reply.passed:
             slowdown.passed.add(address)
         else:
@@ -205,7 +205,7 @@ class SlowLinks:
     # -- the other voters ---------------------------------------------------------------------------------------------
 
     def on_try_links(self, peer: Peer, request: TryLinks) -> None:
-        """Run a trial, and tell the leader the result (rule 3)."""
+        """Run a speed test, and send the leader the result."""
         connection = peer.connections  # the number of this connection: a late reply must not go to a later one
 
         def report(passed: bool) -> None:
@@ -213,11 +213,11 @@ class SlowLinks:
 
         if request.within > self._slowest_commit():
             self._try(request, REPEATS, report)
-        else:  # this node's disk alone would use up the time, so a trial would only add to the load
+        else:  # this node's disk alone would use up the time, so a test would only add to the load
             report(False)
 
     def _try(self, request: TryLinks, repeats: int, report: Callable[[bool], None]) -> None:
-        """Run up to `repeats` rounds of a trial, one after another. Calls `report` once: with False as soon as a round
+        """Run up to `repeats` rounds of a test, one after another. Calls `report` once: with False as soon as a round
         has failed, or with True when all have passed."""
 
         def on_round(passed: bool) -> None:
@@ -232,7 +232,7 @@ class SlowLinks:
         """Send `request.size` bytes to each other voter but the leader. Calls `report` once: with True as soon as a
         majority has answered in time, or with False when no more answers are to come."""
         state = self._state
-        # A trial writes nothing, but a leader would have to. So the time of a commit is deducted.
+        # A test writes nothing, but a leader would have to. So the time of a commit is deducted.
         deadline = state.clock() + request.within - self._slowest_commit()
         reached = {state.address}
         awaited: set[str] = set()

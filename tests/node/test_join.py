@@ -262,7 +262,7 @@ def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) 
     settled(nodes)
     nodes.pop(0).close()
     nodes[0].set("key", "value", timeout=30)
-    cure = f"remove {founder} from the cluster, by way of .* and join="
+    cure = f"remove {founder} from the cluster through .* and join="
     with ReplicatedDict[Any, Any](tmp_path / "empty", address=founder) as second:
         wait_until(lambda: second.status().role == "stopped", "it has heard of the others")
         with pytest.raises(StorageError, match=cure):
@@ -306,7 +306,7 @@ def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
     for address in (addresses[2], address_of(leader)):
         with pytest.raises(ReplidictError, match="is a founding member"):
             runner_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
-    with pytest.raises(ReplidictError, match="with peers=, or remove it from the cluster first"):
+    with pytest.raises(ReplidictError, match=r"with peers=, like the other .*, or remove it from the cluster first"):
         joining(tmp_path, addresses[2], nodes[0])
     nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))
     settled(nodes)

@@ -43,7 +43,7 @@ def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
     run(node, ["b:1"], {})
     node.answer(FOUNDING)
     run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
-    assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish founding the cluster")
+    assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish creating the cluster")
 
 
 def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():

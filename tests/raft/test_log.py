@@ -83,7 +83,7 @@ def test_commit_to(sender: str, term: int, committed: int) -> None:
 def test_what_is_committed_is_not_cut_off() -> None:
     """If the leader's log differs from this node's in a committed entry, data was lost, and the node stops."""
     with a_node("1122", committed=3) as a:
-        with pytest.raises(StorageError, match="differs from entry 3 on, which is committed here up to 3"):
+        with pytest.raises(StorageError, match="differs from entry 3 on, but this node has committed up to 3"):
             a.receive(a.follower.on_append_entries, "b", appended(3, "1133", 2))
         assert a.terms == "1122"
 

@@ -1,1 +1,1 @@
-"""What a cluster that uses `discover` decides for itself: how it is founded, and which members vote."""
+"""Clusters that use `discover`: how new nodes create or join one, and how its leader chooses the voters."""

@@ -1,4 +1,4 @@
-"""Keeps a cluster that uses `discover` at its `voter_count`, and removes the members that are gone for good.
+"""Keeps the number of voters at `voter_count` in a cluster that uses `discover`, and removes dead members.
 
 The decisions are pure functions. `Autopilot` gives them what this node has observed, and appends the result like any
 other change of the members: one at a time, and only with a majority. So a minority never repairs itself.
@@ -7,11 +7,11 @@ Rules:
 
 1. A member is *silent* while it doesn't answer the leader. If it has no connection to the leader, it is silent only
    while no other member reports a connection to it either.
-2. Every node counts silence and trouble, so that a new leader need not start over. A node that was paused, or cut off
-   from the majority, knows nothing about that time, and does start over.
+2. Every node tracks how long each peer has been silent or unhealthy, so that a new leader need not start over. A node
+   that was paused, or cut off from the majority, knows nothing about that time, and does start over.
 3. The leader promotes and demotes members as `votes` decides. It hands over before it loses its own vote.
 4. A member without a vote that was started with `discover` is *forgotten* after `forget_after` of silence. The
-   configuration keeps its node id, and the leader adds it again when it calls. An operator's removal leaves no such
+   configuration keeps its node id, and the leader adds it again when it connects. An operator's removal leaves no such
    record.
 5. A node that asks to join at a member's address replaces that member only if the member is silent and disconnected,
    and the leader's own call to that address reaches the new node. The member is forgotten, because it may have moved.
@@ -55,10 +55,11 @@ CHANGES_MAX = 20
 """How many automatic changes the configuration lists."""
 
 CALL_AGAIN = 1.0
-"""A failed call to a newcomer's address is repeated this many seconds after its start."""
+"""The leader verifies a joining node by connecting to its address. A failed attempt is repeated after this many
+seconds."""
 
 CALL_VALID = 5.0
-"""A successful call counts for this many seconds after its start."""
+"""For how many seconds after its start a successful attempt is valid."""
 
 # -- decisions --------------------------------------------------------------------------------------------------------
 
@@ -246,7 +247,7 @@ class _Callback:
     call: Call[str]
     began: float
     obstacle: str
-    """What the newcomer is told until a call reaches it, as a sentence without its subject, the leader."""
+    """Why the new node must wait. The text completes a sentence that begins with "The leader"."""
 
     def is_recent(self, now: float) -> bool:
         """Whether the call's result still counts."""
@@ -332,7 +333,7 @@ class Autopilot:
         """Leader: hand over if this node is closing, and append the change that is due, if there is one."""
         state = self._state
         if self.closing:
-            self._hand_over(self._heirs(), pause=2 * state.options.election_timeout)
+            self._hand_over(self._successors(), pause=2 * state.options.election_timeout)
         decision = decide(state.members, self._observations(), state.options, state.address, self._wall_clock())
         self._carry_out(decision)
 
@@ -434,13 +435,13 @@ class Autopilot:
         place = Place(self.zone, priority)
         return Observation(up_to_date=True, voter_count=self.voter_count, place=place, closing=self.closing)
 
-    def _hand_over(self, heirs: frozenset[str], pause: float) -> None:
-        """Leader: begin a transfer of leadership to one of `heirs`. Does nothing if one is in progress, or began less
-        than `pause` seconds ago, because each attempt holds up writes."""
+    def _hand_over(self, successors: frozenset[str], pause: float) -> None:
+        """Leader: begin a transfer of leadership to one of `successors`. Does nothing if one is in progress, or began
+        less than `pause` seconds ago, because each attempt holds up writes."""
         now = self._state.clock()
         if self._transfer.target is not None or now < self._transfer_at + pause:
             return
-        if self._transfer.begin_among(heirs):
+        if self._transfer.begin_among(successors):
             self._transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
@@ -509,7 +510,7 @@ class Autopilot:
             return False  # it has no vote
         if members.index > state.commit_index:
             return True  # the change in progress may need its vote
-        if state.is_leader and self._heirs():
+        if state.is_leader and self._successors():
             return True  # there is a voter to hand over to
         if len(members.voters) > autopilot.voter_count:
             # Its successor has been promoted. It waits for its own demotion, unless no other member is staying.
@@ -522,7 +523,7 @@ class Autopilot:
         peers = self._state.peers.values()
         return frozenset(peer.address for peer in peers if not peer.closing and self._is_alive(peer))
 
-    def _heirs(self) -> frozenset[str]:
+    def _successors(self) -> frozenset[str]:
         """Leader: return the voters to which this node could hand over before it stops."""
         state = self._state
         voters = [state.peers[address] for address in self._staying() & state.members.voters]
@@ -531,8 +532,8 @@ class Autopilot:
     # -- nodes that call ----------------------------------------------------------------------------------------------
 
     def on_non_member(self, node_id: str, voter_count: int) -> bool:
-        """Leader: handle a call from a node that is not a member. If it is a forgotten member, add it again. Returns
-        whether that change was made. If it can't be made now, it is tried again when the node next calls."""
+        """Leader: handle a connection from a node that is not a member. If it is a forgotten member, add it again.
+        Returns whether that change was made. If it can't be made now, it is tried again when the node reconnects."""
         decision = take_back(self._state.members, node_id, voter_count)
         return self._carry_out(decision)
 
@@ -618,7 +619,7 @@ class Autopilot:
         members = state.members
         if members.has_forgotten(state.store.member.identity.node_id):
             state.warn(
-                "forgotten", "this node was forgotten while it was away, and waits for the leader to add it again"
+                "forgotten", "this node was forgotten (removed) after a long absence, and waits to be added again"
             )
         elif not self.voter and state.address in members.voters:
             state.warn(
@@ -630,5 +631,5 @@ class Autopilot:
             state.warn(
                 "voter_count",
                 f"this node was started with voter_count={self.voter_count}, but the cluster has "
-                f"{members.autopilot.voter_count}. It changes once all members were started with the same new value",
+                f"{members.autopilot.voter_count}. That changes once all members are restarted with the same new value",
             )

@@ -1,7 +1,9 @@
-"""How an empty node with `discover=` becomes a member: it joins the cluster that it finds, or founds one with others.
+"""How an empty node with `discover=` becomes a member: it joins an existing cluster, or creates one with others.
+
+A *founding* is one node's proposal to create a cluster, and the *founders* are the first voters that it names.
 
 This module has no clock, socket or thread. `Newcomer.round` is a generator that yields what to ask, and its caller
-sends it the answers. The danger is two clusters, so when in doubt, a node waits.
+sends it the answers. Two clusters must never be created, so a node waits when in doubt.
 
 Rules:
 
@@ -71,10 +73,10 @@ Round = Generator[Ask | Join, Any, None]
 
 
 class Newcomer:
-    """A node that is not a member yet. It joins the cluster that it finds, or founds one with other new nodes.
+    """A node that is not a member yet. It joins an existing cluster, or creates one with other new nodes.
 
-    To found one, a node proposes a `Founding`, and needs a *promise* from every node that it has found. A promise binds
-    a node until the proposer has *withdrawn* that proposal. Only the node's thread may call the methods.
+    To create one, a node proposes a `Founding`, and needs a *promise* from every node that it has discovered. A promise
+    binds a node until the proposer has *withdrawn* that proposal. Only the node's thread may call the methods.
     """
 
     def __init__(
@@ -164,8 +166,8 @@ class Newcomer:
     # -- asking -------------------------------------------------------------------------------------------------------
 
     def round(self, listed: list[str], lookup_error: str, objection: Callable[[], str | None] = lambda: None) -> Round:
-        """Make one attempt to become a member: ask all known addresses, and then enter a cluster that was founded with
-        this node, join an existing one, or propose to found one. If that fails, `waiting_for` says why.
+        """Make one attempt to become a member: ask all known addresses, and then enter a cluster that was created with
+        this node as a founder, join an existing one, or propose a new one. If that fails, `waiting_for` says why.
 
         `listed` is what `discover=` stands for at the moment, and `lookup_error` says why that may be incomplete.
         `objection` returns what else a founding has to wait for, or None. A round must end before the next one begins.
@@ -196,7 +198,7 @@ class Newcomer:
         answers: dict[str, NodeReport | str] = {self._address: self.report()}
         while unasked := sorted(addresses_known_to(answers.values()) - answers.keys()):
             if len(answers) + len(unasked) > ADDRESSES_MAX:
-                # Give up. One address without a report is enough to prevent a founding, and shows the reason.
+                # Stop asking. One address without a report is enough to prevent a founding, and shows the reason.
                 answers[unasked[0]] = f"not asked, because the nodes know more than {ADDRESSES_MAX} addresses"
                 break
             new_answers = yield Ask(unasked)
@@ -263,20 +265,20 @@ class Newcomer:
             self.waiting_for = f"{waiting_for}: {admitted}"
 
     def _propose(self, addresses: list[str], nodes: dict[str, NodeReport], withdrawn: dict[str, int]) -> Round:
-        """Try to found a cluster, unless this node should leave that to others, or an earlier founding is still open.
+        """Try to create a cluster, unless this node should leave that to others, or an earlier founding is still open.
 
         `addresses` are all those that were asked. `nodes` has the reports from there, and `withdrawn` the number of the
         last proposal that each node has withdrawn, both by node id.
         """
         if not self._voter:
-            self.waiting_for = "the nodes that may vote to found the cluster"
+            self.waiting_for = "the nodes that may vote to create the cluster"
             return
         places = {node_id: Place(node.zone, node.leader_priority) for node_id, node in nodes.items() if node.voter}
         count = wanted_voters(nodes.values())
         chosen = choose_voters([self._node_id], count, places)  # the proposer must be a founder
         if self._should_defer(chosen, count, places):
             self._deferred += 1
-            self.waiting_for = "a node with a better zone or leader_priority to found the cluster"
+            self.waiting_for = "a node with a better zone or leader_priority to create the cluster"
             return
         founding = self._next_founding(addresses, nodes, chosen)
         if obstacle := _earlier_founding(founding, nodes, withdrawn):
@@ -313,7 +315,7 @@ class Newcomer:
                 answers = yield Ask([address], founding)
                 answer = answers[address]
             if not has_promised(answer, node_id, founding):
-                self.waiting_for = f"{address} to agree to found the cluster"
+                self.waiting_for = f"{address} to agree to create the cluster"
                 return
         self._enter(self._as_founder(founding))
 
@@ -351,7 +353,7 @@ def obstacle_to_founding(answers: Answers) -> str | None:
     reports = _reports_in(answers)
     silent = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
     if silent:
-        return f"an answer from {_listing(silent)}, without which no cluster is founded"
+        return f"an answer from {_listing(silent)}, without which no cluster is created"
     for report in reports:
         if obstacle := _obstacle_at(report, answers):
             return obstacle
@@ -380,12 +382,12 @@ def _obstacle_at(report: NodeReport, answers: Answers) -> str | None:
 
 
 def outstanding(given: list[Founding], withdrawn: Mapping[str, int]) -> list[Founding]:
-    """Return the foundings that are not known to be withdrawn (rule 3)."""
+    """Return the foundings that are not known to be withdrawn."""
     return [founding for founding in given if founding.number > withdrawn.get(founding.proposer, 0)]
 
 
 def may_promise(report: NodeReport, founding: Founding) -> bool:
-    """Whether the node with this report may promise to a founding (rules 1, 2 and 6)."""
+    """Whether the node with this report may promise to a founding. It may not if that could lead to two clusters."""
     is_asked = report.node_id in founding.nodes
     proposer_is_founder = founding.proposer in founding.founders.values()
     if not is_asked or not proposer_is_founder:
@@ -458,9 +460,9 @@ def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, No
     proposer = next(address for address, node_id in founding.founders.items() if node_id == founding.proposer)
     proposer_has_answered = founding.proposer in nodes
     if proposer_has_answered:
-        return f"{proposer} to finish founding the cluster"
+        return f"{proposer} to finish creating the cluster"
     return (
-        f"the node that began to found a cluster at {proposer}, where another node answers now. If its disk is lost "
+        f"the node that began to create a cluster at {proposer}, where another node answers now. If its disk is lost "
         f"for good, stop {promiser.address} and empty its directory"
     )
 

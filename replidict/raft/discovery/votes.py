@@ -32,7 +32,7 @@ STABLE_MAX = 10.0
 shorter."""
 
 RECENT = 60
-"""A demotion is recent for this many times `replace_after` (rule 7)."""
+"""A demotion counts against a standby for `RECENT * replace_after` seconds."""
 
 RECONNECT = 3.0
 """How long a healthy member may need to connect again, in seconds. A shorter silence never has consequences, whatever
@@ -70,7 +70,7 @@ Observations = Mapping[str, Observation]
 
 
 class Weakness(NamedTuple):
-    """How badly the votes are placed. The better placement compares as less (rule 6)."""
+    """How badly the votes are placed. The better placement compares as less."""
 
     votes_per_zone: list[int]
     """In descending order, so that a placement is better if its fullest zone has fewer votes."""
@@ -163,7 +163,7 @@ class Votes:
                 # Demote first, or the larger majority would depend on the new voter while a lost one still counts.
                 return self._demote_lost() or self._fill_vacancy()
             return self._fill_vacancy()
-        return self._demote_lost() or self._succeed_closing() or self._begin_move()
+        return self._demote_lost() or self._replace_closing() or self._begin_move()
 
     def _promotion_raises_majority(self) -> bool:
         """Whether one more voter would make the majority larger, which is so if the number of voters is odd."""
@@ -196,7 +196,7 @@ class Votes:
             return member.closing, member.health.trouble, self._id(address)
 
         address = max(replaceable, key=urgency)
-        return self._demote(address, self._what_ails(self._seen[address]))
+        return self._demote(address, self._demotion_reason(self._seen[address]))
 
     def _replaceable(self) -> set[str]:
         """Return the lost voters that may be demoted now: they need no successor, or a standby is ready (rule 3)."""
@@ -211,7 +211,7 @@ class Votes:
             return {address for address in self._lost if self._was_closed(self._seen[address])}
         return self._lost
 
-    def _what_ails(self, member: Observation) -> str:
+    def _demotion_reason(self, member: Observation) -> str:
         """Return why a voter is demoted, as the end of a sentence."""
         if member.closing:
             return "it was closed"
@@ -260,7 +260,7 @@ class Votes:
         may_catch_up = member.health.is_well or member.health.trouble < RECONNECT
         if may_catch_up:
             return None
-        return self._demote(address, self._what_ails(member))
+        return self._demote(address, self._demotion_reason(member))
 
     def _demote(self, address: str, cause: str) -> Decision:
         wanted = self._members.demoted(address)
@@ -284,7 +284,7 @@ class Votes:
             return None
         return self._promote_best(f"the cluster had {count} of {self._voter_count} voters")
 
-    def _succeed_closing(self) -> Decision | None:
+    def _replace_closing(self) -> Decision | None:
         """Promote a successor for a voter that is closing (rule 5)."""
         if not self._closing:
             return None

@@ -133,7 +133,7 @@ def troubled_standbys_wait() -> Replacements:
 @mutant("votes 4", scenario=vote_scenarios.start_then_stop)
 def promote_the_successor_first() -> Replacements:
     """A running voter is demoted before it has a successor, so that the cluster can't lose another for a moment."""
-    yield Votes, "_succeed_closing", lambda self: self._demote_closing() if self._ready else None
+    yield Votes, "_replace_closing", lambda self: self._demote_closing() if self._ready else None
 
 
 @mutant("votes 5", scenario=vote_scenarios.a_closed_voter_is_replaced_at_once)
