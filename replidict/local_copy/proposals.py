@@ -8,26 +8,27 @@ Rules:
 2. A batch has a sequence number in this process's session. Until the batch is applied on this node, it is resent as is
    whenever the leader or the connection to the leader changes. The state machine applies it only once, and keeps the
    results.
-3. A write is answered when its batch is applied on this node, so that a read on this node sees it.
+3. A write is answered when its batch is applied on this node, so that a later read on this node sees the write.
 4. A write that was never sent is certainly not applied, and raises `NotCommitted`. Any other write without an answer
    raises `OutcomeUnknown`.
-5. If all callers have given up by the time their batch is sent or resent, an empty batch with the same sequence number
-   is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be. This
-   quickly settles whether the writes take effect.
+5. If all callers have stopped waiting by the time their batch is sent or resent, an empty batch with the same sequence
+   number is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be.
+   This quickly settles whether the writes take effect.
 6. While the disks are full or the node is out of memory, a write that stores a value is refused (see `raft.state` and
    `node.memory_guard`). Other writes, such as deletes, are still accepted.
 7. A write that needs a higher feature level than the cluster has is not added to a batch. It either waits for the level
    to rise or is refused.
 8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
    result, an empty batch acknowledges it.
-9. A process closes its session when it ends, so that no node keeps its last results. If its request for a session
-   was resent and has opened a second one, it closes that one at once.
+9. A process closes its session when it ends, so that no node keeps its last results. A request for a session that was
+   resent may open a second session. The process closes that one at once.
 10. Under overload, batches are kept small enough to be confirmed quickly, and a queued write that has too little time
-    left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch.
-    A write that ends a job is never refused, because the job would run again and add to the load. Like the release of
-    a lock, it keeps its place, so that it doesn't overtake what the job has written.
-11. A twin of this process may be using a session from an earlier era (see `client.eras`), and would take the results of
-    new batches for its own. So the batches in flight are settled, and then the session is closed and replaced.
+    left is refused instead of sent (see `congestion`). That happens only to a write that has waited behind a batch. A
+    write that ends a job is never refused, because the job would run again and add to the load. It doesn't jump the
+    queue either, because it must not overtake the job's own writes.
+11. If this process's memory may have been restored from a snapshot, a clone of the process may be using the same
+    session (see `client.eras`). Each would take the other's results for its own. So the process waits for the batches
+    in flight, closes the session, and requests a new one.
 """
 
 from __future__ import annotations
@@ -71,14 +72,14 @@ WINDOW = 4
 """The maximum number of batches in flight."""
 
 LOOK_AHEAD = 100
-"""How many writes without a timeout are skipped in the search for queued writes that are too late."""
+"""Under overload, the search for queued writes that are too late stops after skipping this many without a timeout."""
 
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
 
 SLOWEST_LINE = 10_000
-"""A large batch also gets the time that it takes to send at this many bytes per second. It may still be on its way, and
-a second copy would only clog the line."""
+"""The slowest network that is expected, in bytes per second. The resending of a batch is delayed by the time that it
+takes at this speed: a large batch may still be on its way, and a second copy would only add to the congestion."""
 
 ROOM_WAIT_HEARTBEATS = 4
 """How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
@@ -106,10 +107,16 @@ OVERLOADED = (
     "the cluster is overloaded: writes are made faster than it, or the network to it, can take them. Make fewer writes "
     "at once, or try again later"
 )
-"""The reason in the errors of a process that is behind."""
+"""The reason that errors give while this process makes writes faster than the cluster confirms them."""
+
+SESSION_ENDED = (
+    "this write may or may not have been applied: the cluster closed this process's session before the answer arrived. "
+    "To find out, read with linearizable=True"
+)
+"""The message of `OutcomeUnknown` for a write whose result was deleted together with its session."""
 
 JOB_ENDINGS = (cmd.FinishJob, cmd.GiveBackJob)
-"""The operations that only end an attempt at a job (rule 10)."""
+"""The operations that only end an attempt at a job. They are never refused because of overload."""
 
 _CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == FIRST_LEVEL)}
 """Frequent operations whose callers check all arguments themselves."""
@@ -122,7 +129,8 @@ class Write:
     """A write that is queued, in flight or answered. The node's thread sets `result` or `error`, and then calls `done`.
 
     `before` is an optional operation that is applied right before this one, in the same batch. The caller then gets the
-    result of `before` instead of this write's own. `timeout` is how long the caller waits, in seconds (rule 10).
+    result of `before` instead of this write's own. `timeout` is how long the caller waits, in seconds. Under overload,
+    it decides whether the write is still worth sending.
     """
 
     __slots__ = (
@@ -131,7 +139,8 @@ class Write:
     )  # fmt: skip
 
     taken_at: float
-    """When the write left the queue, from which time a lease counts. Operations of level 1 don't have it."""
+    """When the write was taken from the queue. The ttl of a lease counts from then. Not set for operations of
+    `FIRST_LEVEL`, which need no lease."""
 
     def __init__(
         self,
@@ -199,8 +208,8 @@ def _ends_job(operation: cmd.Operation) -> bool:
     return isinstance(operation, JOB_ENDINGS)
 
 
-def _stores_more(write: Write, largest: int) -> bool:
-    """Whether a write stores a value, and is larger than `largest` bytes."""
+def _needs_room(write: Write, largest: int) -> bool:
+    """Whether a write needs free disk space or memory: it stores a value, and is larger than `largest` bytes."""
     return write.size > largest and bool(write.operation.stored_values())
 
 
@@ -220,10 +229,11 @@ def _size_of(result: bytes | list[bytes]) -> int:
 
 
 def _too_large(size: int) -> str:
+    """Return the message of `ValueTooLarge` for a command of `size` bytes that the node has rejected."""
     return (
         f"this write was not applied: it was sent in a command of {size} bytes, which is more than the node accepts. "
-        "Write less at once, or give all nodes, and all programs that share one, the same Options(max_value_bytes=..., "
-        "max_command_bytes=...)"
+        "Write less at once, or use the same Options(max_value_bytes=..., max_command_bytes=...) in all nodes and "
+        "programs"
     )
 
 
@@ -233,9 +243,9 @@ class _Batch(msgspec.Struct, eq=False):
     sequence: int
     writes: list[Write]
     command: bytes
-    sent_by: object = None  # the route over which it was last sent
+    route: object = None  # the route to the leader over which it was last sent; None if it must be sent (again)
     sent_at: float = 0.0
-    snapshots: int = 0  # how many snapshots this node had installed before the batch was first sent
+    snapshots_installed: int = 0  # how many snapshots this node had installed when the batch was made
 
     @property
     def size(self) -> int:
@@ -248,7 +258,7 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class _Detached(msgspec.Struct, order=True):
-    """A write that the node gives up at a deadline. These are ordered by that deadline."""
+    """A pending write that no caller waits for. The node abandons it at `deadline`. Instances sort by that deadline."""
 
     deadline: float
     number: int  # breaks ties, because writes can't be compared
@@ -263,8 +273,8 @@ class InFlight(NamedTuple):
 
 
 class Proposals:
-    """The writes of one process. Any thread may use `doubt`, `settled` and the section "any thread". The rest is for
-    the node's thread."""
+    """The writes of one process. Any thread may use `doubt`, `settled` and the methods in the section "any thread".
+    Only the node's thread may use the rest."""
 
     def __init__(
         self,
@@ -291,31 +301,34 @@ class Proposals:
         self._session: int | None = None
         self._nonce: bytes | None = None  # identifies the request for the session
         self._requested_at = -inf  # when the session was requested
-        self._session_era: object = None  # the era of that moment
+        self._session_era: object = None  # what `era` returned at that moment
         self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
         self._had_values = False  # whether any result has contained a value
-        self._snapshots = 0  # how many this node has installed
+        self._snapshots_installed = 0
         self._failure: ReplidictError | None = None
         self.era: Callable[[], object] | None = None
-        """Returns the present era, if this process may have twins (rule 11)."""
+        """Only in a connected process: returns an object that changes whenever the process's memory may have been
+        restored from a snapshot (see `client.eras`)."""
         self.has_token = False
         """Whether this process has an access token, so that its node limits the work in a batch."""
         self.out_of_memory: str | None = None
-        """The message of `DictFull` while the node has no memory for more values (rule 6)."""
+        """The message of `DictFull` while the node has no memory for more values. Otherwise None."""
         self.largest_write = 0
         """The size of the largest write that is accepted despite `out_of_memory`."""
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
-        """Set by each write that `is_call`, and reset by `DictCopy.has_new_calls`."""
+        """Set by each `submit` with `is_call=True`, and reset by `DictCopy.has_new_calls`."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
         self.has_written = False
         """Whether a batch of this process has been applied. The copy then has every write from before it was opened."""
         self.doubt = object()
+        """A marker that is replaced by a new object whenever a caller stops waiting for a write that may still be
+        applied."""
         self.settled = self.doubt
-        """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
-        the outcome of all such writes is final, a read sets `settled` to that object."""
+        """The last `doubt` whose writes are known to have a final outcome. While the two differ, a linearizable read
+        must first wait for those writes (see `calls.submit_read`)."""
         self.intercept: Callable[[Write], bool] | None = None
         """For fault injection in tests: a function that is called with each write. If it returns True, it has answered
         the write itself, and the write is not queued."""
@@ -356,7 +369,7 @@ class Proposals:
         self._wake()
 
     def give_up(self, write: Write) -> bool:
-        """Give up on a write because its caller no longer waits for it. Returns True if the write was never sent, which
+        """Abandon a write because its caller no longer waits for it. Returns True if the write was never sent, which
         means that it will never be applied."""
         if self._abandon(write):
             return True
@@ -386,7 +399,7 @@ class Proposals:
         self.expire(write, seconds)
 
     def expire(self, write: Write, seconds: float) -> None:
-        """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
+        """Have the node abandon a write if it is not answered within `seconds`."""
         deadline = self._consensus.clock() + seconds
         heappush(self._detached, _Detached(deadline, next(self._detached_numbers), write))
 
@@ -397,13 +410,16 @@ class Proposals:
             return
         deadline = self._consensus.clock() + seconds
         with suppress(ReplidictError):  # raised if the node has stopped
-            first = self._session
-            if first is None or not self._close_and_wait(first, deadline):
+            session = self._session
+            if session is None:
                 return
-            # If the first session's era had ended, the write that closed it has opened another one (rule 11).
-            second = self._session
-            if second is not None and second != first:
-                self._close_and_wait(second, deadline)
+            is_closed = self._close_and_wait(session, deadline)
+            if not is_closed:
+                return
+            # If a clone of this process may share that session, the closing write was sent in a new one. Close it, too.
+            new_session = self._session
+            if new_session is not None and new_session != session:
+                self._close_and_wait(new_session, deadline)
 
     def _close_and_wait(self, session: int, deadline: float) -> bool:
         """Submit a write that closes a session. Returns whether it was answered before the deadline."""
@@ -437,7 +453,7 @@ class Proposals:
 
     @property
     def keeps_large_result(self) -> bool:
-        """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
+        """Whether all nodes still store a large result that no later write has acknowledged."""
         with_values = [result for result in self._unacknowledged if isinstance(result, bytes | list)]
         return sum(map(_size_of, with_values)) > LARGE_RESULT
 
@@ -477,14 +493,14 @@ class Proposals:
         self.unsent = bool(self._queue)
 
     def _resend(self, route: object, now: float) -> bool:
-        """Send the batches that have not been sent over this route, or whose answer is overdue (rule 2). Returns False
-        if one of them could not be sent."""
+        """Send the batches that have not been sent over this route, or whose answer is overdue. Returns False if one of
+        them could not be sent."""
         overdue_before = now - RETRY_AFTER * self._options.election_timeout
         for batch in self._in_flight.values():
             arrived_by = batch.sent_at + len(batch.command) / SLOWEST_LINE
-            if batch.sent_by == route and arrived_by >= overdue_before:
+            if batch.route == route and arrived_by >= overdue_before:
                 continue  # its answer may still come
-            if batch.sent_by is not None and batch.sent_by != route:  # the leader or the connection has changed
+            if batch.route is not None and batch.route != route:  # the leader or the connection has changed
                 self._congestion.on_new_route()
             if not self._send(batch, route, now):
                 return False
@@ -500,30 +516,30 @@ class Proposals:
         command = cmd.encode(cmd.OpenSession(self._nonce))
         self._in_flight[SESSION_REQUEST] = _Batch(SESSION_REQUEST, [], command)
 
-    def _has_era_ended(self) -> bool:
+    def _may_be_cloned(self) -> bool:
         """Whether this process may have been cloned since it requested its session, for instance with its virtual
-        machine. Such a twin may be using the same session (see `client.eras`)."""
+        machine. The clone may be using the same session (see `client.eras`)."""
         return self.era is not None and self.era() is not self._session_era
 
     def _leave_session(self, writes: list[Write]) -> list[Write]:
-        """Stop using a session that a twin of this process may share. Returns those of `writes` that may still be sent
+        """Stop using a session that a clone of this process may share. Returns those of `writes` that may still be sent
         in it, and puts the others back in the queue. Once nothing is left to send or in flight, close the session, so
         that the next step requests a new one.
 
         Only the session's first batch may still be sent, with the writes that were made before the session was
-        requested: any twin has the same ones. Without this exception, a process that is paused all the time would never
-        write.
+        requested, because any clone has the same ones. Without this exception, a process that is paused again and again
+        would never get to write.
         """
-        older: list[Write] = []
+        sendable: list[Write] = []
         if self._sequence == 0:  # no batch has used the session
-            older = list(takewhile(lambda write: write.since <= self._requested_at, writes))
-        self._put_back(writes[len(older) :])
-        if not older and not self._in_flight:
+            sendable = list(takewhile(lambda write: write.since <= self._requested_at, writes))
+        self._put_back(writes[len(sendable) :])
+        if not sendable and not self._in_flight:
             assert self._session is not None
             self._close_later(self._session, first=False)
             self.on_session_ended()
             self.waiting = True
-        return older
+        return sendable
 
     def _close_later(self, session: int, *, first: bool) -> None:
         """Close a session that this process won't use, without waiting for that."""
@@ -555,7 +571,7 @@ class Proposals:
             writes_in_flight = sum([len(batch.writes) for batch in batches])
             if len(self._queue) < writes_in_flight:
                 return False
-        if self._has_era_ended():
+        if self._may_be_cloned():
             return False  # the session is replaced once the batches in flight are answered
         bytes_in_flight = sum([batch.size for batch in batches])
         return bytes_in_flight < WINDOW * self._congestion.batch_bytes
@@ -563,28 +579,30 @@ class Proposals:
     # -- writes that are too late -------------------------------------------------------------------------------------
 
     def _note_backlog(self, confirmed: _Batch) -> None:
-        """Tell `Congestion` how long a batch took while other writes were queued. If that shows that this process is
-        behind, refuse the oldest queued writes that can't be confirmed in time."""
+        """Report to `Congestion` how long a batch took while other writes were queued. If this process turns out to be
+        overloading the cluster, refuse the oldest queued writes that can't be confirmed in time."""
         queue = self._queue
         now = self._consensus.clock()
         with suppress(IndexError):  # raised once the queue is empty, which other threads can cause at any time
-            since = queue[0].since
+            queued_since = queue[0].since
             if len(queue) > 1:  # the renewal of a lease goes to the front, so the oldest write may be the second
-                since = min(since, queue[1].since)
+                queued_since = min(queued_since, queue[1].since)
             timeout = min(queue[0].timeout, queue[-1].timeout)
-            self._congestion.measure(confirmed.size, len(confirmed.writes), confirmed.sent_at, now, since, timeout)
+            self._congestion.measure(
+                confirmed.size, len(confirmed.writes), confirmed.sent_at, now, queued_since, timeout
+            )
             if now < self._congestion.behind_until:
-                self._shed_oldest(now)
+                self._refuse_late_writes(now)
 
-    def _shed_oldest(self, now: float) -> None:
+    def _refuse_late_writes(self, now: float) -> None:
         """Refuse queued writes from the front, up to the first one that has enough time left. Writes without a timeout,
-        such as the renewals of leases, are passed over, and keep their place. Raises `IndexError` if this reaches the
-        end of the queue."""
+        such as the renewals of leases, are skipped, and keep their place. Raises `IndexError` if this reaches the end
+        of the queue."""
         kept: list[Write] = []
         try:
             while len(kept) < LOOK_AHEAD:
                 write = self._queue.popleft()
-                if self._shed(write, now):
+                if self._refuse_if_late(write, now):
                     continue
                 kept.append(write)
                 if write.timeout != inf:
@@ -592,14 +610,15 @@ class Proposals:
         finally:
             self._put_back(kept)
 
-    def _shed(self, write: Write, now: float) -> bool:
+    def _refuse_if_late(self, write: Write, now: float) -> bool:
         """Refuse a write that was taken from the queue, if it has too little time left. Returns whether it was
         refused."""
         try:
             newest = self._queue[-1]
         except IndexError:  # no other write is queued
             newest = write
-        is_too_late = self._congestion.drops(write.since, write.timeout, newest.since + newest.timeout, now)
+        last_deadline = newest.since + newest.timeout
+        is_too_late = self._congestion.drops(write.since, write.timeout, last_deadline, now)
         if not is_too_late:
             return False
         if _ends_job(write.operation):  # never refuse it, because the job would run again and add to the load
@@ -610,7 +629,7 @@ class Proposals:
         return True
 
     def _expire_detached(self) -> None:
-        """Give up on the writes that were passed to `detach` or `expire`, if their deadline has passed."""
+        """Abandon the writes that were passed to `detach` or `expire`, if their deadline has passed."""
         now = self._consensus.clock()
         while self._detached:
             first = heappop(self._detached)  # pop instead of peeking: another thread may push an earlier deadline
@@ -633,7 +652,7 @@ class Proposals:
         while True:
             writes, size = self._take_queued()
             # Check after taking the writes, because the process may be cloned at any point before that.
-            if self._has_era_ended() and writes:
+            if self._may_be_cloned() and writes:
                 writes = self._leave_session(writes)
             if not writes:
                 return None
@@ -647,16 +666,16 @@ class Proposals:
 
             # A full disk takes no values at all. If only the memory is full, small values are still accepted.
             largest = self.largest_write if has_room else 0
-            needs_room = any(_stores_more(write, largest) for write in writes)
-            if needs_room and self._waits_for_room(writes[0]):
+            lacks_room = any(_needs_room(write, largest) for write in writes)
+            if lacks_room and self._waits_for_room(writes[0]):
                 return self._batch_before_first_value(writes, largest)
             writes = self._without_values(writes, largest)
             if writes:
                 return self._begin_batch(writes)
 
     def _has_room_for_values(self, writes: list[Write], size: int) -> bool:
-        """Whether the values that these writes store fit on the disk, although their whole `size` doesn't. That size
-        also counts values that are only returned."""
+        """Whether the disk has room for the values that these writes store. Call this if it has no room for their whole
+        `size`, which also counts values that they only return."""
         stored = sum(len(value) for write in writes for value in write.operation.stored_values())
         return stored < size and self._consensus.forwarding.has_room(stored)
 
@@ -671,10 +690,10 @@ class Proposals:
         return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
 
     def _batch_before_first_value(self, writes: list[Write], largest: int) -> _Batch | None:
-        """Find the first write that stores a value and exceeds `largest` bytes. Put it and all later ones back in the
-        queue, to wait for room. Return a batch of the earlier ones, such as the renewal of a lease, if there are any.
+        """Make a batch of the writes ahead of the first one that `_needs_room`, such as the renewal of a lease. Put the
+        rest back in the queue, to wait for room. Returns None if no write is ahead of that one.
         """
-        first_waiting = next(number for number, write in enumerate(writes) if _stores_more(write, largest))
+        first_waiting = next(number for number, write in enumerate(writes) if _needs_room(write, largest))
         if writes[first_waiting].before is not None:
             first_waiting -= 1  # the previous write is its `before`, which must be in the same batch
         self._put_back(writes[first_waiting:])
@@ -687,7 +706,7 @@ class Proposals:
         instead, and return None."""
         self._unacknowledged = []  # this batch acknowledges them
         self._sequence += 1
-        batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
+        batch = _Batch(self._sequence, writes, b"", snapshots_installed=self._snapshots_installed)
         # Add the batch before encoding it, so that the callers get an error if the node stops meanwhile.
         self._in_flight[batch.sequence] = batch
         try:
@@ -710,20 +729,20 @@ class Proposals:
         size = 0
         work = 0
         self._was_full = False
-        may_shed = self._in_flight and self.is_overloaded
+        may_refuse_late = self._in_flight and self.is_overloaded
         while self._queue:
             try:
                 write = self._queue.popleft()
             except IndexError:
                 break  # another thread has just removed the last write, in `give_up`
-            if may_shed and self._shed(write, self._consensus.clock()):
+            if may_refuse_late and self._refuse_if_late(write, self._consensus.clock()):
                 continue
 
             is_too_new = False
             if write.level > FIRST_LEVEL:
                 write.taken_at = self._consensus.clock()
                 is_too_new = write.level > self._level.current
-                # Judge it only at the head of a batch. Until then, the level has time to rise.
+                # Refuse it only once it is first in a batch. Until then, the level has time to rise.
                 if is_too_new and not writes and self._refuse_for_level(write):
                     continue
             if self.has_token or type(write.operation) is cmd.AsToken:  # the node limits the work of a token
@@ -766,33 +785,34 @@ class Proposals:
                 self._queue.appendleft(write)
 
     def _without_values(self, writes: list[Write], largest: int) -> list[Write]:
-        """Refuse writes that store a value and exceed `largest` bytes, and return the others (rule 6)."""
+        """Refuse writes that store a value and exceed `largest` bytes, because the disk or the memory is full. Return
+        the other writes."""
         others = []
         for write in writes:
-            if not _stores_more(write, largest):
+            if not _needs_room(write, largest):
                 others.append(write)
             elif self.out_of_memory:
                 self._refuse([write], DictFull(self.out_of_memory))
             else:
-                self._refuse([write], DiskFull(self._disk_full()))
+                self._refuse([write], DiskFull(self._disk_full_message()))
         return others
 
-    def _disk_full(self) -> str:
+    def _disk_full_message(self) -> str:
         """Return the message of `DiskFull`."""
         if self._consensus.forwarding.alone:
             problem = "the disk of this node is full"
         else:
             problem = "the disks of most members are full"
         return (
-            f"{problem}: this write was not applied. The room that is left is for opening the node, reading and "
-            "deleting. Delete keys, or make room on the disk, then write again. Small keys share a page of the file "
-            "with those that were added just before and after them, so delete many of those together"
+            f"{problem}: this write was not applied. Delete keys, or make room on the disk, then write again. The room "
+            "that is left is reserved for opening the node, reading and deleting. To free space with small keys, "
+            "delete many that were added together, because they share pages of the file"
         )
 
     def _encode(self, batch: _Batch) -> bytes:
         """Return the command for a batch. It acknowledges the results of all batches before the oldest in flight."""
         assert self._session is not None
-        oldest = next(iter(self._in_flight), batch.sequence)
+        oldest_in_flight = next(iter(self._in_flight), batch.sequence)
         operations = []
         size = 0
         needs_time = False
@@ -802,21 +822,21 @@ class Proposals:
             needs_time = needs_time or write.operation.needs_time()
         kind = cmd.TimedBatch if needs_time else cmd.Batch  # for a timed one, the leader first updates the clock
         encode = cmd.encode if size < LARGE else encode_large
-        return encode(kind(self._session, batch.sequence, oldest - 1, operations))
+        return encode(kind(self._session, batch.sequence, oldest_in_flight - 1, operations))
 
     def _send(self, batch: _Batch, route: object, now: float) -> bool:
         """Send a batch, and return whether it was sent.
 
-        If all its callers have given up, an empty batch with the same sequence number is sent instead. Once that is
-        applied, the original has either been applied before, or never will be.
+        If all its callers have stopped waiting, an empty batch with the same sequence number is sent instead. Once that
+        is applied, the original has either been applied before, or never will be.
         """
-        # Looking at the first write alone is quicker, and usually enough.
+        # The first write is checked separately because that is quicker than `all`, and usually enough.
         if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
             batch.writes = []
             batch.command = self._encode(batch)
         if not self._consensus.forwarding.send(batch.command):
             return False
-        batch.sent_by = route
+        batch.route = route
         batch.sent_at = now
         return True
 
@@ -841,7 +861,7 @@ class Proposals:
             self._congestion.round_trip = self._consensus.clock() - request.sent_at
             self._session = session
             self._sequence = 0
-        else:  # the request was resent, and has opened a second session (rule 9)
+        else:  # the request was resent, and has opened a second session
             self._close_later(session, first=True)
 
     def _on_batch(self, outcome: BatchApplied) -> None:
@@ -877,13 +897,14 @@ class Proposals:
     def _on_batch_refused(self, batch: _Batch, refusal: Refusal) -> None:
         """Handle a batch for which the state machine has no results: send it again, or fail its writes."""
         if refusal is Refusal.GAP:  # an earlier batch was lost, so send this one again
-            batch.sent_by = None
+            batch.route = None
             self.waiting = True
         elif refusal is Refusal.NO_SESSION:
             self.on_session_ended()
         else:
             del self._in_flight[batch.sequence]
-            self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {refusal.value}"))
+            why = f"the result of this write is no longer known: {refusal.value}"
+            self._refuse(batch.writes, OutcomeUnknown(why))
 
     def _refuse_left_out(self, batch: _Batch, results: list[cmd.Result]) -> bool:
         """Refuse the writes that the node has left out of a batch, and return whether the batch was oversized.
@@ -906,9 +927,9 @@ class Proposals:
         """Forget a session that has been closed, for instance as the least recently used. The next write requests a new
         one.
 
-        A batch in flight was not applied and never will be, or this node would have seen its outcome. So its writes are
-        queued again. But if a snapshot was installed since the batch was made, this node has skipped entries, and the
-        writes fail with `OutcomeUnknown`.
+        The writes in flight are queued again. They were not applied, because this node would have seen their outcome,
+        and without the session they never will be. But if a snapshot was installed since their batch was made, this
+        node may have skipped that outcome, so the writes fail with `OutcomeUnknown`.
         """
         batches = list(self._in_flight.values())
         self._in_flight.clear()
@@ -916,20 +937,21 @@ class Proposals:
         self._nonce = None
         self._unacknowledged = []
         for batch in reversed(batches):
-            if batch.snapshots == self._snapshots:
+            if batch.snapshots_installed == self._snapshots_installed:
                 self._put_back(batch.writes)
             else:
-                self._refuse(batch.writes, OutcomeUnknown("the session of this write ended before its answer came"))
+                self._refuse(batch.writes, OutcomeUnknown(SESSION_ENDED))
 
     def on_snapshot_installed(self) -> None:
         """Mark all in-flight batches for resending. Some may have been applied already, but the snapshot has replaced
         the log entries from which this node would have learned their results."""
-        self._snapshots += 1
+        self._snapshots_installed += 1
         self.unsent = True
         for batch in self._in_flight.values():
-            batch.sent_by = None
+            batch.route = None
 
     def _refuse(self, writes: list[Write], error: ReplidictError) -> None:
+        """Fail these writes with an error, and wake their callers."""
         for write in writes:
             write.error = error
             write.answered = True

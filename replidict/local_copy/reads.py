@@ -1,17 +1,19 @@
-"""A linearizable read waits until this node has applied the log up to a read index (thesis 6.4).
+"""Linearizable reads. Each asks the leader for a read index, and waits until this node has applied the log up to that
+index (thesis 6.4).
 
 Rules:
 
 1. Reads that arrive together share one read index.
-2. If the leader is lost before it has answered, the read index is requested again. This is repeated until the caller
-   gives up.
+2. If the leader is lost before it has answered, the read index is requested again. This is repeated until the caller's
+   timeout.
 3. When this node has applied the log up to the read index, the read continues on this node's own copy.
 4. The entry at the read index may be a `Tick` that is not committed yet. A `Tick` removes expired keys. Reads don't
    wait until it is applied: they continue as soon as those keys are hidden from readers. If the leader changes, the
    `Tick` may be lost, so the read index is requested again.
 5. Hiding keys changes neither the revision nor the locks. So `barrier` and `confirm` do wait until the `Tick` is
    applied.
-6. A `Tick` may leave some of the expired keys to later ones. A read waits for those, too.
+6. If many keys expire at once, one `Tick` removes only some of them. A read then waits for further `Tick` entries,
+   until all keys are gone that had expired when it reached its read index.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ the leader in the meantime, the read asks again at once."""
 
 class Read:
     """A waiting read. The node's thread calls `done` once, when the read may continue or has failed. If it has failed,
-    `error` is set. If `applied` is True, the read also waits for a pending `Tick` to be applied (rule 5)."""
+    `error` is set. If `applied` is True, it is not enough that the keys of a pending `Tick` are hidden: the read waits
+    until that `Tick` is applied."""
 
     __slots__ = ("abandoned", "answered", "applied", "cluster_ms", "done", "error")
 
@@ -48,7 +51,8 @@ class Read:
         self.abandoned = False
         self.answered = False
         self.cluster_ms = 0
-        """The time up to which expiry must take effect before this read continues, or 0 if that is not known yet."""
+        """The read waits until all keys are removed that expire by this time on the cluster's clock. 0 until it is set,
+        which happens only if expired keys are left when the read reaches its read index."""
 
     def answer(self, error: ReplidictError | None = None) -> None:
         """Let the read continue, or make it fail with `error`."""
@@ -105,7 +109,7 @@ class Reads:
     """The linearizable reads of one process. Any thread may call `submit`. Only the node's thread may use the rest."""
 
     is_served = False
-    """Whether the node of a partial copy has sent an update on this connection."""
+    """Only for a partial copy: whether its node has sent an update on the current connection, and so seems to work."""
 
     def __init__(self, consensus: Consensus, coordination: CoordinationState, wake: Callable[[], None]) -> None:
         self._coordination = coordination
@@ -113,15 +117,15 @@ class Reads:
         self._wake = wake
         self.new: deque[Read] = deque()
         """Reads for which no read index has been requested yet."""
-        self._asked: dict[int, list[Read]] = {}
-        self._order = count()
+        self._asked: dict[int, list[Read]] = {}  # the reads that wait for a read index, by the number of the request
+        self._request_numbers = count()
         self.confirmed: list[tuple[int, int, list[Read]]] = []
-        """Reads that wait until this copy has applied the log up to their read index. This is a heap, so the lowest
-        read index comes first."""
-        self._retry_at = -inf
+        """Reads that wait until this copy has applied the log up to their read index. This is a heap of (read index,
+        number of the request, reads), so the lowest read index comes first."""
+        self._retry_at = -inf  # when to ask again, after a request that found no leader
         self._term = 0  # the term in which the last read index arrived
         self.ahead = False
-        """Whether readers already see the effect of the next entry (rule 4)."""
+        """Whether the next entry is a `Tick` whose expired keys are already hidden from readers."""
         self.called = False
         """Set by each read, and reset by `DictCopy.has_new_calls`."""
         self._failure: ReplidictError | None = None
@@ -148,18 +152,29 @@ class Reads:
         return self._retry_at if self.new else inf
 
     def step(self) -> None:
-        """Request a read index for the new reads."""
+        """Request a read index for the new reads. If the term has changed, also request another one for the reads that
+        already have one, because the entry at that index may have been lost."""
         if self.confirmed and self._consensus.state.term != self._term:
             while self.confirmed:
-                self.new.extend(heapq.heappop(self.confirmed)[2])
-        if self.new and (self._consensus.clock() >= self._retry_at or self._consensus.state.is_leader):
-            reads = [read for _ in range(len(self.new)) if not (read := self.new.popleft()).abandoned]
-            if reads:
-                number = next(self._order)
-                self._asked[number] = reads
-                self._consensus.read_index.ask(partial(self._answer, number))
+                _, _, reads = heapq.heappop(self.confirmed)
+                self.new.extend(reads)
+        if not self.new:
+            return
+        may_ask = self._consensus.clock() >= self._retry_at or self._consensus.state.is_leader
+        if not may_ask:
+            return
+        reads = []
+        for _ in range(len(self.new)):  # only those queued so far: other threads may keep adding more
+            read = self.new.popleft()
+            if not read.abandoned:
+                reads.append(read)
+        if reads:
+            number = next(self._request_numbers)
+            self._asked[number] = reads
+            self._consensus.read_index.ask(partial(self._on_read_index, number))
 
-    def _answer(self, number: int, index: int | None) -> None:
+    def _on_read_index(self, number: int, index: int | None) -> None:
+        """Handle the answer to a request for a read index. `index` is None if no leader could be asked."""
         reads = self._asked.pop(number, [])  # `stop` may have failed them
         if index is None:
             self.new.extendleft(reversed(reads))
@@ -171,33 +186,45 @@ class Reads:
     @property
     def ready(self) -> bool:
         """Whether this copy has reached the read index of at least one waiting read."""
-        return bool(self.confirmed) and self.confirmed[0][0] <= self._consensus.state.last_applied + self.ahead
+        if not self.confirmed:
+            return False
+        lowest_index = self.confirmed[0][0]
+        visible_index = self._consensus.state.last_applied + self.ahead
+        return lowest_index <= visible_index
 
     def release(self) -> None:
-        """Release the reads whose read index this copy has reached."""
-        early = []
+        """Release the reads whose read index this copy has reached, except for those that must still wait for a
+        `Tick` to be applied."""
+        still_waiting = []  # pushed back only after the loop, which would otherwise pop them again
         while self.ready:
             index, number, reads = heapq.heappop(self.confirmed)
-            if index > self._consensus.state.last_applied and any(read.applied for read in reads):  # rule 5
-                early.append((index, number, [read for read in reads if read.applied]))
+            last_applied = self._consensus.state.last_applied
+            if index > last_applied:  # the entry at `index` is a `Tick` whose keys are only hidden so far
+                later = [read for read in reads if read.applied]
                 reads = [read for read in reads if not read.applied]
-            elif index <= self._consensus.state.last_applied and self._coordination.has_overdue:
+                if later:
+                    still_waiting.append((index, number, later))
+            elif self._coordination.has_overdue:  # the last `Tick` has left expired keys to the next one
                 reads, later = self._without_overdue(reads)
                 if later:
-                    early.append((self._consensus.state.last_applied + 1, number, later))
+                    still_waiting.append((last_applied + 1, number, later))
             for read in reads:
                 read.answer()
-        for each in early:
-            heapq.heappush(self.confirmed, each)
+        for group in still_waiting:
+            heapq.heappush(self.confirmed, group)
 
     def _without_overdue(self, reads: list[Read]) -> tuple[list[Read], list[Read]]:
-        """Split reads into those that may continue, and those that must wait for the next entry (rule 6)."""
+        """Split reads into those that may continue, and those that must wait until more expired keys are removed."""
         clock = self._coordination.clock
         ready: list[Read] = []
         later: list[Read] = []
         for read in reads:
-            read.cluster_ms = read.cluster_ms or clock.now
-            (later if clock.is_due(read.cluster_ms) and not read.abandoned else ready).append(read)
+            if not read.cluster_ms:  # set it only once, so that keys that expire later can't hold the read up forever
+                read.cluster_ms = clock.now
+            if clock.is_due(read.cluster_ms) and not read.abandoned:
+                later.append(read)
+            else:
+                ready.append(read)
         return ready, later
 
     def become_read_only(self, error: ReplidictError) -> None:
@@ -207,9 +234,12 @@ class Reads:
     def stop(self, failure: ReplidictError) -> None:
         """Fail all reads, because the node has stopped."""
         self._failure = failure
-        new = [self.new.popleft() for _ in range(len(self.new))]
-        for reads in (new, *self._asked.values(), *(waiting[2] for waiting in self.confirmed)):
-            for read in reads:
-                read.answer(failure)
+        failing = [self.new.popleft() for _ in range(len(self.new))]
+        for reads in self._asked.values():
+            failing.extend(reads)
+        for _, _, reads in self.confirmed:
+            failing.extend(reads)
+        for read in failing:
+            read.answer(failure)
         self._asked.clear()
         self.confirmed.clear()

@@ -490,7 +490,7 @@ def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
 
         def lose(write: Write) -> bool:
             proposals.intercept = None
-            write.error = OutcomeUnknown("the session of this write ended before its answer came")
+            write.error = OutcomeUnknown("this write may or may not have been applied")
             write.done()
             return True
 

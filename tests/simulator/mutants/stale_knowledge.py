@@ -56,7 +56,7 @@ def resend_nothing_that_a_snapshot_may_have() -> Replacements:
 
     def on_session_ended(self):
         for batch in self._in_flight.values():
-            batch.snapshots = self._snapshots
+            batch.snapshots_installed = self._snapshots_installed
         original(self)
 
     original = Proposals.on_session_ended

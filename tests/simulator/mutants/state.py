@@ -158,7 +158,7 @@ def send_again_what_may_be_lost() -> Replacements:
     """A batch is never sent again if it was lost with a connection, or if a snapshot skipped its result."""
 
     def on_snapshot_installed(self: proposals.Proposals) -> None:
-        self._snapshots += 1
+        self._snapshots_installed += 1
 
     def route(self: Forwarding) -> object:
         found = original(self)
