@@ -38,6 +38,7 @@ def is_defined(name: str) -> bool:
         ("guarantees.md", "Test", "tests"),
         ("internals/raft.md", "Test", "tests"),
         ("internals/raft.md", "Function", "replidict"),
+        ("internals/design.md", "Functions", "replidict"),
     ],
 )
 def test_cited_functions_exist(page, heading, folder):
