@@ -52,7 +52,7 @@ from tests.support.internals import copy_of
 REPEATS = int(os.environ.get("REPLIDICT_REPEATS", "16"))
 SMALL = replace(QUICK, durability="process", log_retain=5, history_entries=20, snapshot_retain=0)
 SHORT = 0.002
-OWN = re.compile(r"replidict\.(?!contrib|testing|command|http)")
+OWN = re.compile(r"replidict\.(?!contrib|testing|cli|http)")
 
 BOUNDED = (
     Statistics
@@ -90,16 +90,32 @@ def census(roots):
     return found
 
 
+def growth(roots, before):
+    """Return the owners that have gained an item for every other repetition, and don't lose them within seconds."""
+    deadline = time.monotonic() + 10
+    while True:
+        grown = {owner: more for owner, more in (census(roots) - before).items() if more >= REPEATS / 2}
+        if not grown or time.monotonic() > deadline:
+            return grown
+        time.sleep(0.1)
+
+
 def assert_steady(dicts, repeat):
-    """Call `repeat` with new numbers. Fails if every other call has left something behind that doesn't go away."""
+    """Call `repeat` with new numbers. Fails if that leaves something behind in each of three rounds.
+
+    One round proves nothing, because some containers fill up slowly to a limit. PySyncObj's poller, for example, keeps
+    an entry for each descriptor number that it has seen.
+    """
     roots = [*dicts, *(copy_of(d).history.waiters for d in dicts)]
     repeat(range(1000, 1004))
-    before = census(roots)
-    repeat(range(2000, 2000 + REPEATS))
-    deadline = time.monotonic() + 30
-    while grown := {owner: more for owner, more in (census(roots) - before).items() if more >= REPEATS / 2}:
-        assert time.monotonic() < deadline, f"after {REPEATS} repetitions, these have more items: {grown}"
-        time.sleep(0.1)
+    rounds = []
+    for start in range(2000, 2000 + 3 * REPEATS, REPEATS):
+        before = census(roots)
+        repeat(range(start, start + REPEATS))
+        rounds.append(growth(roots, before))
+        if not set.intersection(*map(set, rounds)):
+            return
+    pytest.fail(f"after every {REPEATS} repetitions, these have more items: {rounds}")
 
 
 @pytest.fixture(autouse=True)
