@@ -136,6 +136,28 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
         assert engine.state.is_leader and engine.read_index.lease_until <= leader.clock()
 
 
+@pytest.mark.parametrize("is_in_log", [True, False])
+def test_a_leader_steps_down_if_it_has_missed_a_configuration(is_in_log: bool) -> None:
+    """It was elected among other members than the committed ones. A configuration of its own log is no such reason."""
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        written = put(leader, 1)
+        until(cluster, lambda: written.answered, "the leader has committed an entry")
+        assert leader.node is not None
+        engine = leader.node.engine
+        engine.reconfiguration.ask(AddMember("n4:7000", voter=False), lambda verdict, why: None)
+        members = engine.state.members.stored()
+        index = members.index if is_in_log else members.index + 1
+        reported = msgspec.structs.replace(
+            engine.members_are(), index=index, learners=members.learners, readers=members.readers,
+            node_ids=members.node_ids,
+        )  # fmt: skip
+        engine.on_members_reported(reported)
+        assert engine.state.is_leader == is_in_log
+        assert engine.store.member.members.index == index
+
+
 def test_who_has_a_leader_believes_no_stranger() -> None:
     """While a node has a leader, it ignores what a node that is not a member says about the membership. It listens to
     that only when it has no leader (4.1)."""

@@ -238,6 +238,33 @@ def test_a_half_received_snapshot_is_dropped_once_the_log_covers_it(source: Sour
         assert not (tmp_path / "f" / "incoming.snapshot").exists()
 
 
+def test_a_snapshot_is_not_installed_if_the_log_has_caught_up_during_its_check(source: Source, tmp_path: Path) -> None:
+    """Installing it would delete the later entries, which the leader may have committed (figure 13, rule 6)."""
+    last = source.made[0].index + 2
+    entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
+    with follower(tmp_path / "f") as one:
+        *first_chunks, last_chunk = source.chunks()
+        for chunk in first_chunks:
+            one.receive(chunk)
+        one.engine.on_message("b:1", last_chunk)  # without a step, which might install the snapshot
+        one.receive(AppendEntries(1, 0, 0, 0, entries))
+        assert one.settle().installed
+        assert (one.engine.log.last_index, one.engine.snapshots.installed) == (last, 0)
+        assert not (tmp_path / "f" / "incoming.snapshot").exists()
+
+
+def test_a_snapshot_replaces_entries_of_another_term(source: Source, tmp_path: Path) -> None:
+    """The log reaches beyond the snapshot, but its entries were never committed (figure 13, rules 6 and 7)."""
+    last = source.made[0].index
+    entries = [Entry(index, 2, NO_OP) for index in range(1, last + 3)]
+    with follower(tmp_path / "f") as one:
+        one.receive(AppendEntries(2, 0, 0, 0, entries))
+        assert one.get(source.chunks(term=3)).installed
+        assert (one.content, one.engine.log.last_index) == (source.contents[0], last)
+    with follower(tmp_path / "f") as again:
+        assert (again.content, again.engine.log.last_index) == (source.contents[0], last)
+
+
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
     """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
     (E6)."""

@@ -80,6 +80,29 @@ def test_commit_to(sender: str, term: int, committed: int) -> None:
         assert a.state.commit_index == committed
 
 
+def test_what_matched_the_last_leader_is_not_committed_for_the_next() -> None:
+    """The next leader may have other entries at the same indices. Its commit index counts only for those that it has
+    compared."""
+    with a_node("11") as a:
+        a.receive(a.follower.on_append_entries, "b", appended(2, "1122", 2))
+        a.elections.follow(a.peer("c"), 3)
+        a.receive(a.follower.on_commit_to, "c", CommitTo(3, 4))
+        assert a.state.commit_index == 0
+        a.receive(a.follower.on_append_entries, "c", appended(3, "11", 2, commit=4))
+        assert a.state.commit_index == 2
+
+
+@pytest.mark.parametrize("after", [0, 1, 3])
+def test_entries_that_were_compacted_are_skipped(after: int) -> None:
+    """A late message may begin with entries that the follower has applied and deleted. Only the rest is appended."""
+    with a_node("1122", committed=3) as a:
+        a.state.log.compact(3, term=2)
+        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(2, "11222", after))
+        assert isinstance(reply, AppendReply)
+        assert (reply.success, reply.match_index) == (True, 5)
+        assert a.state.log.entries_from(4, 1 << 20) == entries("11222", after=3)
+
+
 def test_what_is_committed_is_not_cut_off() -> None:
     """If the leader's log differs from this node's in a committed entry, data was lost, and the node stops."""
     with a_node("1122", committed=3) as a:
@@ -199,6 +222,35 @@ def test_commit_rule(log: str, durable: int, match: dict[str, int], committed: i
         a.acknowledge(**match)
         a.replication.advance_commit_index()
         assert a.state.commit_index == committed
+
+
+@pytest.mark.parametrize(
+    ("voters", "followers", "committed"), [("ab", "", 0), ("ab", "b", 2), ("abcd", "b", 0), ("abcd", "bc", 2)]
+)
+def test_half_of_the_voters_commit_nothing(voters: str, followers: str, committed: int) -> None:
+    """The leader and these followers have the entry. With an even number of voters, two halves need not overlap."""
+    with a_node("1", voters=voters) as a:
+        a.lead()
+        a.outbox.commit_and_send()
+        a.acknowledge(**dict.fromkeys(followers, 2))
+        a.replication.advance_commit_index()
+        assert a.state.commit_index == committed
+
+
+def test_a_leader_does_not_count_acknowledgements_from_its_previous_term() -> None:
+    """Another leader has replaced the acknowledged entries, so the same indices now stand for other ones (figure 2)."""
+    with a_node("1", voters="abcde") as a:
+        a.lead()
+        for _ in range(3):
+            a.log.append(cmd.NO_OP)
+        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 5))
+        a.receive(a.follower.on_append_entries, "c", appended(3, "13", 1))
+        a.lead()
+        assert a.terms == "134"
+        assert a.peer("b").progress.match_index == 0
+        a.receive(a.replication.on_append_reply, "c", AppendReply(4, True, 3))
+        a.replication.advance_commit_index()
+        assert a.state.commit_index == 0
 
 
 def test_rounds_in_turn() -> None:

@@ -7,6 +7,7 @@ import pytest
 from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import (
     AddMember,
+    AppendEntries,
     Change,
     ChangeReply,
     ChangeRequest,
@@ -169,6 +170,20 @@ def test_a_change_of_a_leader_that_is_deposed_is_lost() -> None:
         a.elections.see_term(9)
         a.reconfiguration.settle()
         assert replies == [("lost", "the leader has stepped down")]
+
+
+@pytest.mark.parametrize(("is_kept", "verdict"), [(True, "done"), (False, "later")])
+def test_a_change_is_done_only_if_the_next_leader_commits_its_entry(is_kept: bool, verdict: str) -> None:
+    """A single message deposes the leader, and commits either the change or another entry at the same index."""
+    with a_leader() as a:
+        replies = ask(a, AddMember("d:1", True))
+        kept = a.state.log.entries_from(4, 1 << 20) if is_kept else []
+        first_of_next_term = Entry(4 + len(kept), 3, cmd.NO_OP)
+        message = AppendEntries(3, 3, 2, first_of_next_term.index, [*kept, first_of_next_term])
+        a.receive(a.follower.on_append_entries, "b", message)
+        a.reconfiguration.settle()
+        assert [answer for answer, _ in replies] == [verdict]
+        assert ("d:1" in a.state.members.learners) == is_kept
 
 
 def test_a_follower_asks_the_leader() -> None:

@@ -6,13 +6,16 @@ from __future__ import annotations
 import pytest
 
 from replidict.messages.peer_messages import (
+    AddMember,
     AppendEntries,
     AppendReply,
     ConfirmLeader,
     LeaderConfirmed,
     ReadIndexReply,
     ReadIndexRequest,
+    RequestVote,
     TimeoutNow,
+    VoteReply,
 )
 from replidict.options import CLOCK_DRIFT
 from replidict.raft.read_index import ASK_ALL_AFTER
@@ -184,6 +187,31 @@ def test_lease(after: float, shortest: float | None, transfer: bool, answers: An
         assert read(a) == answers
 
 
+@pytest.mark.parametrize(("after", "answers"), [(0.89, [3]), (0.91, [])])
+def test_a_lease_begins_when_the_leader_asks(after: float, answers: Answers) -> None:
+    """A voter's promise may have begun at that moment, however long its answer was on the way (6.4.1)."""
+    with a_node("11") as a:
+        leading(a)
+        asked_at = a.now
+        read(a)
+        a.now = asked_at + 0.5 * TIMEOUT
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.now = asked_at + after * TIMEOUT
+        assert read(a) == answers
+
+
+@pytest.mark.parametrize(("term", "after", "granted"), [(5, 0.9, False), (5, 1.1, True), (4, 0.0, True)])
+def test_confirming_the_leader_is_a_promise_not_to_vote(term: int, after: float, granted: bool) -> None:
+    """The leader's lease relies on it for an election timeout. A leader of an earlier term gets no promise (6.4.1)."""
+    with a_node("11", term=5) as a:
+        a.elections.follow(a.peer("b"), 5)
+        a.now += 2 * TIMEOUT
+        a.receive(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7))
+        a.now += after * TIMEOUT
+        (reply,) = a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1))
+        assert isinstance(reply, VoteReply) and reply.granted == granted
+
+
 @pytest.mark.parametrize(("log", "acknowledged", "told"), [("11", 3, True), ("11", 2, False)])
 def test_transfer(log: str, acknowledged: int, told: bool) -> None:
     """The new leader is told to start an election once it has the whole log. Commands that arrive meanwhile wait, and
@@ -249,6 +277,19 @@ def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None
         leading(a)
         replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
         assert replies == ([ReadIndexReply(2, 7, 3)] if answered else [])
+
+
+def test_a_learner_does_not_confirm_the_leader() -> None:
+    """Neither its request nor its answer counts: the other voters may have elected a leader without it."""
+    with a_node("11") as a:
+        leading(a)
+        a.reconfiguration.ask(AddMember("d:1", voter=False), lambda verdict, why: None)
+        a.peer("d").connected = True
+        assert a.receive(a.read_index.on_read_index_request, "d", ReadIndexRequest(2, 7)) == []
+        a.read_index.tick()
+        assert a.receive(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1)) == []
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        assert a.sent_to("d") == [ReadIndexReply(2, 7, 3)]
 
 
 def test_the_answer_goes_back_by_its_connection() -> None:

@@ -119,6 +119,20 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
         assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
 
 
+@pytest.mark.parametrize("has_won", [False, True])
+def test_a_node_that_steps_down_keeps_its_vote(has_won: bool) -> None:
+    """A candidate or leader has voted for itself. As a follower in the same term, it votes for no other node."""
+    with a_node("11", term=5) as a:
+        if has_won:
+            a.lead()
+        else:
+            a.elections._become_candidate(transfer=False)
+        a.elections.step_down(6)
+        a.now += 2 * TIMEOUT
+        assert a.receive(a.elections.on_request_vote, "b", RequestVote(6, 9, 6)) == [VoteReply(6, False, False, 6)]
+        assert a.state.store.member.voted_for == "a:1"
+
+
 def test_a_higher_term_ends_a_candidature() -> None:
     """A candidate that receives a reply with a higher term becomes a follower in that term (figure 2, rules for all
     servers)."""

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from replidict.errors import StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode_key
@@ -114,6 +115,31 @@ def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     one.store.flush()
     with after_a_crash(one) as again:
         assert again.store.applied.index == again.store.member.members.index == index
+
+
+def test_a_step_of_the_table_waits_for_the_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same holds for the steps that a node takes between its commits."""
+    monkeypatch.setattr(state_table, "GATHER_ENTRIES", 1)
+    one = Rig(tmp_path, founders=["local", "other"])
+    one.put("k", 1)
+    one.perform_alone(cmd.Configuration(["local"], []))
+    index = one.log.last_index
+    one.store.member.set_members(schema.Members(index, ["local"], []))
+    assert one.store.table.due
+    one.store.update_table()
+    with after_a_crash(one) as again:
+        is_in_table = again.store.applied.index >= index
+        assert not is_in_table or again.store.member.members.index == index
+
+
+def test_a_vote_in_a_term_that_is_already_stored_survives_a_crash(tmp_path: Path) -> None:
+    """A node may learn of a term first, and vote in it later (figure 2)."""
+    one = Rig(tmp_path)
+    for voted_for in (None, "other"):
+        one.store.member.set_vote(5, voted_for)
+        one.store.commit()
+    with after_a_crash(one) as again:
+        assert (again.store.member.term, again.store.member.voted_for) == (5, "other")
 
 
 def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
@@ -487,6 +513,22 @@ def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
         assert state_of(again) == expected
         assert (again.store.member.term, again.store.member.voted_for) == (5, "somebody"), "the vote is the node's own"
         assert again.log.last_index == made.index
+
+
+def test_a_node_opens_after_a_crash_at_the_end_of_an_install(tmp_path: Path) -> None:
+    """The snapshot has replaced a longer log, and the high-water mark still has the old length. No entry is lost."""
+    with rig(tmp_path / "source") as source:
+        source.put("k", 1)
+        made = source.snapshot(tmp_path / "snapshot")
+    one = Rig(tmp_path / "n", wrap=Failing)
+    one.store.member.set_vote(2, None)
+    one.log.append([Entry(index, 2, cmd.NO_OP) for index in range(1, 10)])
+    one.store.commit()
+    one.wrapped.fails = "DETACH"
+    with pytest.raises(StorageError):
+        one.install(made)
+    with after_a_crash(one) as again:
+        assert (again.content(), again.log.last_index) == ({"k": 1}, made.index)
 
 
 _INSTALL = """

@@ -10,8 +10,9 @@ import random
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pysyncobj.node import Node
 
@@ -30,7 +31,7 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
 from replidict.raft.state import EngineListener, RaftState, Role
-from replidict.runtime.threads import Workers
+from replidict.runtime.threads import Call
 from replidict.storage import schema
 from replidict.storage.directory import founded_by, write_initial_metadata
 from replidict.storage.store import Store
@@ -85,6 +86,15 @@ class Recorder:
         pass
 
 
+class AtOnce:
+    """Replaces a background thread: each job has ended when `submit` returns."""
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any) -> Call[Any]:
+        call = Call(partial(function, *arguments))
+        call.run()
+        return call
+
+
 class Listener(EngineListener):
     """A node without a cluster clock, on which nobody waits unless the test sets `waiting`."""
 
@@ -103,11 +113,11 @@ class Listener(EngineListener):
 class Parts:
     """The parts of node `a`, connected as in the engine. The clock stands still until the test sets `now`."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, directory: Path = Path("no directory")) -> None:
         self.now = 0.0
         self.network = Recorder()
         self.restarts = 0
-        state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"), Listener())
+        state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1), directory, Listener())
         self.state = state
         outbox = Outbox(state, self.network)
         self.outbox = outbox
@@ -115,7 +125,7 @@ class Parts:
         self.log = log
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)
-        background = Workers("never started", 1)
+        background: Any = AtOnce()
         machine = StateMachine(DEFAULT_CODEC)
         self.snapshots = InstallSnapshot(state, outbox, self.elections, machine, self._restart, background)
         self.digest_comparison = DigestComparison(state, lambda: b"digest", lambda: False)
