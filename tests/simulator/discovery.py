@@ -99,7 +99,7 @@ class EngineHost(Host):
         newcomer = self.newcomer
         before = newcomer and newcomer.report().promises
         result = super().run(function)
-        self.machine.lag = 0.0
+        self.machine.end_step()
         if newcomer and self.machine.node is node:
             self.machine.wake()
             if self.newcomer is None or newcomer.report().promises != before:

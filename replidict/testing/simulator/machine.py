@@ -190,7 +190,8 @@ class SimulatedNode(RaftNode):
 # 1. Each machine has a clock with its own speed and offset, and the node uses only this clock. The clock keeps running
 #    while the process is down, and gets a new offset after a power failure.
 # 2. A step runs as one event, but has a simulated duration, `lag`. Messages that the node sends after a commit are
-#    delayed by the time that the commit took, and the next step starts only after this one has ended.
+#    delayed by the time that the commit took, and the next step starts only after this one has ended. Until then,
+#    the clock shows the step's end, even if the process is restarted, so that it never goes back.
 # 3. A crash can happen at any time, even during an SQL statement. Only the data on the disk survives.
 # 4. A node that is no longer a member stops with `RemovedError`, either while it is running or when it is next started.
 #    The tests check that no member stops with this error.
@@ -276,10 +277,11 @@ class Machine:
         self.incarnation = 0
         self.boot_id = f"{self.name} 0"
         self.lag = 0.0
+        self.step_end = 0.0
+        """The true time at which the latest step ends. It may be in the future (rule 2)."""
         self.slowness = 1.0
         self.next_hang = 0.0
-        """For how many seconds the disk hangs in the next commit. Unlike a pause, this stops only the node's thread,
-        and does so in the middle of a step."""
+        """For how many seconds the disk hangs in the next commit. Unlike a pause, this happens during a step."""
         self.differs = False
         """Set if this node is configured differently from the others. It may then stop with a `StorageError` even if
         its disk has no fault."""
@@ -336,8 +338,13 @@ class Machine:
 
     @property
     def time(self) -> float:
-        """The true time. During a step, it includes the time that the step has taken so far."""
-        return self.cluster.loop.now + self.lag
+        """The true time that the machine has reached. It is ahead of the loop's time until a step has ended."""
+        return max(self.cluster.loop.now, self.step_end) + self.lag
+
+    def end_step(self) -> None:
+        """Record when the work that `lag` has counted ends."""
+        self.step_end = self.time
+        self.lag = 0.0
 
     def clock(self) -> float:
         """Return the time of the machine's clock."""
@@ -355,11 +362,11 @@ class Machine:
         """Restart the clock at `uptime` seconds, with a new boot id, while the process is not running. To the node,
         that is the same as moving its disk to another machine."""
         self.boot_id = f"{self.name} {self.incarnation} {self.cluster.loop.now}"
-        self._clock = [(self.cluster.loop.now, uptime, self._clock[-1][2])]
+        self._clock = [(self.time, uptime, self._clock[-1][2])]
 
     def set_rate(self, rate: float) -> None:
         """Change the speed of the clock."""
-        self._clock.append((self.cluster.loop.now, self.clock(), rate))
+        self._clock.append((self.time, self.clock(), rate))
         self._schedule()
 
     # -- process ----------------------------------------------------------------------------------------------------
@@ -410,8 +417,8 @@ class Machine:
             self.crash()
             return
         finally:
-            self._busy_until += self.lag  # the first step must not run until startup has finished
-            self.lag = 0.0
+            self.end_step()
+            self._busy_until = self.step_end  # the first step must not run until startup has finished
         assert self.transport is not None
         cluster.network.started(self.transport)
         self._schedule()
@@ -526,7 +533,7 @@ class Machine:
         self.paused = False
         self._inbox = []
         self._jobs = []
-        self.lag = 0.0
+        self.end_step()
         assert self.parts is not None
         self.parts.stop()
         if self._timer is not None:
@@ -636,13 +643,12 @@ class Machine:
             raise Violation("internal error", f"{self.address}: {traceback.format_exc()}") from error
         finally:
             self._stepping = False
-            lag = self.lag
-            self.lag = 0.0
+            self.end_step()
         if inbox or before != (engine.state.last_applied, engine.log.last_index):
             self._idle_steps = 0
         else:
             self._idle_steps += 1
-        self._busy_until = cluster.loop.now + lag + cluster.step_time * self.slowness
+        self._busy_until = self.step_end + cluster.step_time * self.slowness
         self._schedule()
 
 

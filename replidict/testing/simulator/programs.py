@@ -27,7 +27,7 @@ from replidict.local_copy.waiting import Steps
 from replidict.node.raft_node import RaftNode
 from replidict.options import Seconds
 from replidict.status import Status
-from replidict.testing.simulator.loop import Loop, Trace, Violation
+from replidict.testing.simulator.loop import Trace, Violation
 from replidict.testing.simulator.machine import Machine
 
 # -- program dict -----------------------------------------------------------------------------------------------------
@@ -179,8 +179,8 @@ class ProgramDict(AsyncDict[Any, Any]):
 #
 # 1. All callbacks that are ready run at the same simulated time. So a run does not depend on the number of loop
 #    iterations that asyncio needs, which differs between releases of Python.
-# 2. While the machine is paused, no callback runs. When the process ends, its coroutines are closed. Any callbacks that
-#    they schedule while closing are ignored.
+# 2. No callback runs while the machine is paused, or before the node's step has ended: it would see the step's effects
+#    too early. When the process ends, its coroutines are closed. Callbacks that they then schedule are ignored.
 # 3. The loop keeps a task only until it is done. So a failed task with no other references is freed at once, and
 #    asyncio then reports its error to `call_exception_handler`.
 # 4. If a program keeps a reference to a failed task, asyncio never reports the error. So the loop reports failed
@@ -195,10 +195,10 @@ be in an endless loop."""
 class ProgramLoop(AbstractEventLoop):
     """The event loop of one simulated process."""
 
-    def __init__(self, world: Loop, is_paused: Callable[[], bool], on_error: Callable[[BaseException], object]) -> None:
+    def __init__(self, machine: Machine, on_error: Callable[[BaseException], object]) -> None:
         """`on_error` is called with each error of a task or callback that the program doesn't handle."""
-        self._world = world
-        self._is_paused = is_paused
+        self._machine = machine
+        self._world = machine.cluster.loop
         self._on_error = on_error
         self._ready: deque[Handle] = deque()
         self._coming = False
@@ -230,11 +230,14 @@ class ProgramLoop(AbstractEventLoop):
     def _arrange(self) -> None:
         if not self._coming and not self.over:
             self._coming = True
-            self._world.at(self._world.now, self._run_ready)
+            self._world.at(self._machine.step_end, self._run_ready)
 
     def _run_ready(self) -> None:
         self._coming = False
-        if self._is_paused():
+        if self._machine.paused:
+            return
+        if self._world.now < self._machine.step_end:
+            self._arrange()
             return
         outer = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
@@ -384,9 +387,7 @@ class Program:
         node = self._machine.node
         assert node is not None
         node.locks.holder = f"{self.name} on {self._machine.address}"
-        self._loop = ProgramLoop(  # type: ignore[abstract]  # workloads don't need the missing methods
-            self._world.loop, lambda: self._machine.paused, self._judge
-        )
+        self._loop = ProgramLoop(self._machine, self._judge)  # type: ignore[abstract]  # workloads need no more methods
         begin = partial(self._begin, self._loop)
         if node.is_readable:
             begin()
