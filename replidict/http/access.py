@@ -1,4 +1,4 @@
-"""Decides which requests are answered, and what their callers may see.
+"""Authenticates HTTP requests, and decides what their callers may see.
 
 Rules:
 
@@ -9,10 +9,10 @@ Rules:
    read the dict through a browser on this machine (DNS rebinding). Programs on other machines can still send a loopback
    name, so without a token `replidict serve` listens only on loopback.
 3. Tokens are compared in constant time. No token appears in a response or a log line.
-4. An access token may use only `TOKEN_ROUTES`, whose endpoints ask the request's `Caller`. The state machine checks its
-   writes again. What was read for it is sent only if the token was still valid after the read.
-5. While the cluster has access tokens, no caller is sent a huge int, because converting it pauses the node, and a value
-   that can't be decoded ends no watch. Without tokens, both behave as in release 0.4.0.
+4. An access token may use only `TOKEN_ROUTES`, whose endpoints check its rights with the request's `Caller`. The state
+   machine checks its writes again. The result of a read is sent only if the token is still valid after the read.
+5. While the cluster has access tokens, values are untrusted. A huge int is not sent, because converting it pauses the
+   node, and a value that can't be decoded doesn't end a watch.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ REFUSAL_LINES = 10
 """How many refusals are logged per minute for each token."""
 
 NOT_FOR_THE_PORT = (
-    "this is an access token, and as the port's own token it would allow everything. Give the port a random one: it "
-    "then accepts all access tokens, and limits each to its prefixes"
+    "this is an access token, but the HTTP server's own token allows everything. Give the server a random token "
+    "instead: it then also accepts all access tokens, and limits each to its prefixes"
 )
 
 _CALLER = "replidict.caller"
@@ -80,8 +80,8 @@ class Caller:
         self.token_id = None if token is None else token.id
 
     @property
-    def wary(self) -> bool:
-        """Whether a token may have stored or requested the values that are sent (rule 5)."""
+    def untrusted(self) -> bool:
+        """Whether values must be treated as untrusted, because a token's holder may have stored or requested them."""
         return self._token is not None or core_of(self._dict).copy.knows_tokens
 
     def check(self, *touches: Touch) -> None:
@@ -99,7 +99,8 @@ class Caller:
         self.check(Touch("key", self._under + key, writes))
 
     async def check_valid(self) -> None:
-        """Raise `AccessDenied` if the caller's token has ended or lost a right. Take over any new rights."""
+        """Raise `AccessDenied` if the caller's token has expired, was revoked or has lost a right. Otherwise update the
+        caller with any rights that were added."""
         if self._token is not None:
             current = await find_token(self._dict.aio, self._token.id, LOOKUP_WITHIN)
             if (error := self._token.access.refusal(None if current is None else current.access)) is not None:
@@ -107,13 +108,13 @@ class Caller:
             self._token = current
 
     def check_room(self) -> None:
-        """Raise `Problem` if the caller's token has left too much unread. Call this after the last wait before making a
-        response that may be large."""
+        """Raise `Problem` if the clients of the caller's token have too many bytes of unread responses. Call this after
+        the last `await` before building a response that may be large."""
         if self.token_id is not None:
             self._responses.check_room(self.token_id)
 
     def visible(self, prefix: str) -> list[str]:
-        """Return the prefixes of what the caller may read under this prefix, sorted. None begins with another. Logs a
+        """Return the prefixes under `prefix` that the caller may read. They are sorted, and don't overlap. Logs a
         warning if there are none."""
         if self._token is None:
             return [prefix]
@@ -175,14 +176,17 @@ class Guard:
                 await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Authenticate a request, and run the application on behalf of its caller."""
         try:
             caller = Caller(self._dict, self._log, self._responses, await self._authenticate(scope))
             scope[_CALLER] = caller
-            if route_of(path := path_of(scope)) not in TOKEN_ROUTES and _has_route(scope):
+            path = path_of(scope)
+            if route_of(path) not in TOKEN_ROUTES and _has_route(scope):
                 caller.check(Touch("cluster", f"use the path {brief(path)}"))
             caller.check_room()
         except (Problem, ReplidictError) as error:
-            await (error if isinstance(error, Problem) else problem_of(error)).response()(scope, receive, send)
+            problem = error if isinstance(error, Problem) else problem_of(error)
+            await problem.response()(scope, receive, send)
             return
         if caller.token_id is not None:
             send = partial(self._responses.send, caller.token_id, send)
@@ -199,19 +203,21 @@ class Guard:
             host = headers.get("Host")
             if host is None or is_loopback(_name(host)):
                 return None
-            why = f"{host[:80]} is not this machine's loopback address; without a token nothing else is answered"
+            why = f"the Host {host[:80]} is not a loopback address: use localhost, or give the server a token"
             raise Problem("not-loopback", why)
         path = path_of(scope)
         if path in PROBES or path == "/" or path.startswith(FOLDER):
             return None
         scheme, _, shown = headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
-            raise Problem("bad-token", "send it as: Authorization: Bearer TOKEN", {"WWW-Authenticate": _CHALLENGE})
+            why = "send the token in a header: Authorization: Bearer TOKEN"
+            raise Problem("bad-token", why, {"WWW-Authenticate": _CHALLENGE})
         if hmac.compare_digest(shown.strip().encode("latin-1"), self._token):
             return None
         return await self._access_token(shown)
 
     async def _access_token(self, text: str) -> TokenRecord:
+        """Look up and verify an access token. Raises `Problem` if it is invalid."""
         try:
             token = parse_token(text)
         except ValueError:
@@ -247,6 +253,7 @@ def route_of(path: str) -> str:
 def _name(host: str) -> str:
     """Return the host name from a Host header, without the port and the brackets of an IPv6 address."""
     name, colon, port = host.rpartition(":")
-    if not colon or not (port.isdigit() or not port):
+    has_port = colon and (port.isdigit() or not port)
+    if not has_port:
         name = host
     return name.removeprefix("[").removesuffix("]")

@@ -141,7 +141,8 @@ class Metrics:
 
 
 def _route(path: str) -> str:
-    return route if (route := route_of(path)) in {*ROUTES, "/kv/{key}", "/page/{file}"} else OTHER
+    route = route_of(path)
+    return route if route in {*ROUTES, "/kv/{key}", "/page/{file}"} else OTHER
 
 
 # -- app --------------------------------------------------------------------------------------------------------------
@@ -229,8 +230,8 @@ class Endpoints:
             raise _absent(key)
         data = seen.value
         values = self._values
-        wary = caller_of(request).wary
-        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), wary))
+        untrusted = caller_of(request).untrusted
+        body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), untrusted))
         caller_of(request).check_room()
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
@@ -253,10 +254,10 @@ class Endpoints:
             revision: int | None = None
             if condition is None:
                 revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
-            elif not condition.negated:
+            elif not condition.negated:  # If-Match
                 if (known := condition.revision) is not None:
                     revision = await _written(aio.set_if(key, value, revision=known, ttl=ttl, timeout=timeout))
-            elif not condition.tags:
+            elif not condition.tags:  # If-None-Match: *
                 revision = await _written(aio.set_if(key, value, revision=None, ttl=ttl, timeout=timeout))
             else:
                 raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
@@ -272,22 +273,23 @@ class Endpoints:
             if not await _written(self._aio.delete(key, timeout=timeout)):
                 raise _absent(key)
         elif condition.negated or not condition.tags:
-            raise Problem("conditional-delete", "give If-Match the ETag of the GET that read what is to be deleted")
-        elif (known := condition.revision) is None or not await _written(
-            self._aio.delete(key, revision=known, timeout=timeout)
-        ):
-            raise _unmet(key, condition)
+            raise Problem("conditional-delete", "send If-Match with the ETag that a GET of this key returned")
+        else:
+            known = condition.revision
+            if known is None or not await _written(self._aio.delete(key, revision=known, timeout=timeout)):
+                raise _unmet(key, condition)
         return Response(status_code=204)
 
     async def _increment(self, request: Request, key: str) -> Response:
         parameters = parameters_of(request, {"timeout", "increment", "default"})
         if "increment" not in parameters:
-            raise Problem("bad-argument", "POST adds to a number: give increment=1, for instance")
+            raise Problem("bad-argument", "POST increments a number, and needs a parameter such as increment=1")
         _refuse_condition(request)
-        by, default = (number_of(parameters.get(name, "0"), name) for name in ("increment", "default"))
+        by = number_of(parameters["increment"], "increment")
+        default = number_of(parameters.get("default", "0"), "default")
         with _adding():
             value = await _written(self._aio.increment(key, by, default=default, timeout=timeout_of(parameters)))
-        body, content_type = body_of(value, caller_of(request).wary)
+        body, content_type = body_of(value, caller_of(request).untrusted)
         return Response(body, headers={"Content-Type": content_type})
 
     async def transaction(self, request: Request) -> Response:
@@ -367,8 +369,8 @@ class Endpoints:
         if status.role in ("stopped", "removed"):
             raise Problem("closed", "the node has stopped; its log says why")
         if status.stuck_on is not None:
-            raise Problem("stuck", f"it has waited for its {status.stuck_on} for {status.stuck_seconds:.0f} s")
-        # A member's text names its directory, and a probe needs no token.
+            raise Problem("stuck", f"the node has waited for its {status.stuck_on} for {status.stuck_seconds:.0f} s")
+        # A probe needs no token, so leave out a member's `waiting_for`, which names its directory.
         waiting = {} if status.cluster_id else {"waiting_for": status.waiting_for}
         return JSONResponse({"status": "ok", **waiting})
 
@@ -458,7 +460,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
 def _refuse_condition(request: Request) -> None:
     """Raise `Problem` if the headers of a POST request contain a condition. The server would otherwise ignore it."""
     if condition_of(request) is not None:
-        raise Problem("bad-argument", "a POST takes no If-Match or If-None-Match: POST /transaction has `compare`")
+        raise Problem("bad-argument", "a POST takes no If-Match or If-None-Match: use `compare` in POST /transaction")
 
 
 async def _written(write: Coroutine[Any, Any, Returned]) -> Returned:
@@ -491,7 +493,7 @@ def _absent(key: str) -> Problem:
 
 
 def _unmet(key: str, condition: Condition) -> Problem:
-    why = f"{_brief(key)} is absent, present or at another revision: check with GET"
+    why = f"{_brief(key)} does not match the If-Match or If-None-Match header: GET it for its current ETag"
     if any(weak for weak, _ in condition.tags):
         why = (
             "If-Match can't compare a weak ETag (W/), which GET returns through a proxy that compresses: send the ETag "

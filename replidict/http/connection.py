@@ -27,7 +27,7 @@ from replidict.runtime.threads import clock
 #
 # Rules:
 #
-# 1. The headers and the query are limited in size. h11 itself only limits a head that arrives in several pieces.
+# 1. The headers and the query are limited in size. h11 itself only limits a head that arrives in several chunks.
 # 2. A request with both Content-Length and Transfer-Encoding is refused. If a proxy relied on one of these headers and
 #    this server on the other, they could disagree about where the request ends, and an attacker could hide a second
 #    request in it. This is known as request smuggling (RFC 9112, 6.1 and 6.3).
@@ -53,18 +53,18 @@ class Heads(h11.Connection):
 
 
 def _check(request: h11.Request) -> None:
-    """Raise `h11.RemoteProtocolError` if the request must be refused (rules 1 and 2)."""
+    """Raise `h11.RemoteProtocolError` if the request is too large, or could be used for request smuggling."""
     query = request.target.partition(b"?")[2]
     headers = sum(len(name) + len(value) + len(b": \r\n") for name, value in request.headers)
     if len(query) + headers > HEAD_BYTES:
         raise h11.RemoteProtocolError("the headers and the query are too long", error_status_hint=431)
     named = {name for name, _ in request.headers}
     if b"transfer-encoding" in named and (b"content-length" in named or request.http_version < b"1.1"):
-        raise h11.RemoteProtocolError("Transfer-Encoding goes with no Content-Length, and came with HTTP/1.1")
+        raise h11.RemoteProtocolError("Transfer-Encoding needs HTTP/1.1, and can't be combined with Content-Length")
 
 
 def _relative(request: h11.Request) -> h11.Request:
-    """Turn an absolute URL in the request target into a path and a Host header (rule 3)."""
+    """Turn an absolute URL in the request target into a path and a Host header."""
     found = _ABSOLUTE.fullmatch(request.target)
     if found is None:
         return request
@@ -165,7 +165,7 @@ class LimitedConnection(H11Protocol):
 
     @override
     def eof_received(self) -> bool:  # type: ignore[override]
-        """Return whether to keep the connection open for writing after the client has half-closed it (rule 4)."""
+        """Return whether to keep the connection open for writing after the client has half-closed it."""
         self._request_complete = True
         return not (self._refused or self.cycle is None or self._is_over or self._is_stream)
 
@@ -182,7 +182,7 @@ class LimitedConnection(H11Protocol):
         error = sys.exc_info()[1]
         if isinstance(error, h11.RemoteProtocolError) and error.error_status_hint == 431:
             size = self.config.h11_max_incomplete_event_size
-            limit = f"headers and query may have {HEAD_BYTES} bytes, and with the path {size}"
+            limit = f"the headers and the query may have {HEAD_BYTES} bytes, or {size} bytes including the path"
             self._refuse(Problem("head-too-large", limit))
         else:
             self._refuse(Problem("malformed-request", f"this is not HTTP/1.1: {error}"))
@@ -236,7 +236,7 @@ class LimitedConnection(H11Protocol):
         return self._is_idle and not is_ending and not self.transport.get_write_buffer_size()
 
     def _close_longest_idle(self) -> bool:
-        """Make room for this connection (rule 2). Returns whether another one was closed."""
+        """Make room for this connection by closing one that has been idle for long. Returns whether there was one."""
         idle = [each for each in self.connections if isinstance(each, LimitedConnection) and each._awaits_request]
         oldest = min(idle, key=lambda each: each._since, default=self)
         if self._since - oldest._since <= HEAD_SECONDS:
@@ -245,7 +245,8 @@ class LimitedConnection(H11Protocol):
         return True
 
     def _check_client(self) -> None:
-        """Disconnect the client if it is too slow (rule 1). Runs every `CHECK_SECONDS`."""
+        """Disconnect the client if it is idle, sends its request too slowly, or doesn't read its response. Runs every
+        `CHECK_SECONDS`."""
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         unsent = self.transport.get_write_buffer_size()
         if unsent < self._unsent or (self._responding and not unsent):

@@ -36,7 +36,7 @@ MIN_ROOM = 64 * 1024 * 1024
 """The total memory limit for request bodies, in bytes. If necessary, the limit is raised to fit four bodies of the
 maximum size."""
 PARSED = 16
-"""How many times its size a token's JSON counts as (rule 3)."""
+"""A JSON body from an access token counts as this many times its size, because parsing it takes that much memory."""
 
 
 class Bodies:
@@ -74,7 +74,8 @@ class Bodies:
                     {"Connection": "close"},
                 ) from None
             if is_json and token_id is not None:
-                held += self._take(token_id, min(PARSED * held, self._room // 4) - held)
+                parsed_size = min(PARSED * held, self._room // 4)
+                held += self._take(token_id, parsed_size - held)
             yield b"".join(chunks)
         finally:
             self._held.give_back(token_id, held)
@@ -85,7 +86,7 @@ class Bodies:
         return size
 
     def _too_large(self) -> Problem:
-        return Problem("body-too-large", f"a value may have {self._max_bytes} bytes")
+        return Problem("body-too-large", f"a value may have at most {self._max_bytes} bytes")
 
 
 # -- responses --------------------------------------------------------------------------------------------------------
@@ -95,14 +96,14 @@ class Bodies:
 # Rules:
 #
 # 1. An ASGI server buffers whatever it is given, and only then makes the application wait. So a large response is sent
-#    in pieces, and counts until the server has accepted the last one.
+#    in chunks, and counts until the server has accepted the last one.
 # 2. The size of a response is not known in advance. So a token that has reached the limit gets no new response, and one
 #    below it gets a response of any size.
 
 
 UNREAD_MAX = 64 * 1024 * 1024
 """The limit for one token, in bytes."""
-PIECE_BYTES = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 
 
 class Responses:
@@ -112,20 +113,20 @@ class Responses:
         self._unread = Counter[str]()
 
     def check_room(self, token_id: str) -> None:
-        """Raise `Problem` if a token has reached the limit (rule 2)."""
+        """Raise `Problem` if a token's clients have `UNREAD_MAX` bytes of responses that they have not read yet."""
         if self._unread[token_id] >= UNREAD_MAX:
             raise Problem("busy", "the clients of this token have left too many large responses unread")
 
     async def send(self, token_id: str, send: Send, message: Message) -> None:
-        """Pass an ASGI message to `send` (rule 1)."""
+        """Pass an ASGI message to `send`. A large body is sent in chunks, and counts as unread until the last one."""
         body = message.get("body", b"")
-        if len(body) <= PIECE_BYTES:
+        if len(body) <= CHUNK_BYTES:
             await send(message)
             return
         self._unread[token_id] += len(body)
         try:
-            for start in range(0, len(body), PIECE_BYTES):
-                await send({**message, "body": body[start : start + PIECE_BYTES], "more_body": True})
+            for start in range(0, len(body), CHUNK_BYTES):
+                await send({**message, "body": body[start : start + CHUNK_BYTES], "more_body": True})
             await send({**message, "body": b""})
         finally:
             self._unread -= Counter({token_id: len(body)})

@@ -25,7 +25,8 @@ PAUSE_FACTOR = 50
 
 
 class LargestPrefixes:
-    """The last count. It outlives the streams, so that reloading the page doesn't cause another."""
+    """The most recent count of the largest prefixes. It is kept between `/live` streams, so that reloading the page
+    doesn't cause another count."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
@@ -55,23 +56,26 @@ class LargestPrefixes:
 
 
 def prefix_rows(found: Iterable[Usage], quotas: Iterable[Quota], sees: Callable[[str], bool]) -> list[dict[str, Any]]:
-    """Return the first groups and the first quotas that a caller `sees`, together, with the largest first."""
+    """Return the rows of the status page's table of prefixes, largest first. They combine the first `SHOWN_MAX` groups
+    of keys and the first `SHOWN_MAX` quotas that the caller may see."""
     groups = {each.prefix: each for each in found if sees(each.prefix)}
     limits = {each.prefix: each for each in quotas if sees(each.prefix)}
     pairs: list[tuple[Usage | None, Quota | None]] = []
-    for prefix in dict.fromkeys([*[*groups][:SHOWN_MAX], *[*limits][:SHOWN_MAX]]):
+    shown = list(groups)[:SHOWN_MAX] + list(limits)[:SHOWN_MAX]
+    for prefix in dict.fromkeys(shown):
         group = groups.get(prefix)
         quota = limits.get(prefix)
         # The group "" has the keys without a slash, but the quota "" is for all keys.
         pairs += [(group, quota)] if prefix else [(group, None), (None, quota)]
-    rows = [
-        {
-            "prefix": either.prefix,
-            "keys": group and group.keys,
-            "used_bytes": either.used_bytes,
-            "quota": quota and asdict(quota),
-        }
-        for group, quota in pairs
-        if (either := group or quota)
-    ]
+    rows = []
+    for group, quota in pairs:
+        if either := group or quota:
+            rows.append(
+                {
+                    "prefix": either.prefix,
+                    "keys": group and group.keys,
+                    "used_bytes": either.used_bytes,
+                    "quota": quota and asdict(quota),
+                }
+            )
     return sorted(rows, key=itemgetter("used_bytes"), reverse=True)

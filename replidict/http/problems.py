@@ -107,9 +107,9 @@ def _of_starlette(error: HTTPException) -> Response:
     """Return the response for one of Starlette's own errors, such as an unknown path."""
     status = error.status_code
     details = {
-        404: "there are /, /kv/KEY, /kv, /transaction, /watch, /live, /status, /members, /locks, /healthz, /readyz and "
-        "/metrics",
-        405: "the Allow header says which methods there are",
+        404: "the paths are /, /kv/KEY, /kv, /transaction, /watch, /live, /status, /members, /locks, /healthz, /readyz "
+        "and /metrics",
+        405: "the Allow header lists the methods of this path",
     }
     body = {"type": "about:blank", "title": HTTPStatus(status).phrase, "status": status}
     headers = dict(error.headers or {})

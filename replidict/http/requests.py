@@ -62,8 +62,9 @@ def path_of(scope: Scope) -> str:
 
 def key_of(request: Request, max_bytes: int) -> str:
     """Return the key in the path."""
-    segments = request.scope.get("root_path", "").count("/") + 2
-    raw = request.scope["raw_path"].partition(b"?")[0].split(b"/", segments)
+    segments = request.scope.get("root_path", "").count("/") + 2  # those before the key: the mount point and "/kv/"
+    raw_path = request.scope["raw_path"].partition(b"?")[0]
+    raw = raw_path.split(b"/", segments)
     if len(raw) <= segments:
         raise HTTPException(404)  # for instance /kv%2Fname, where the slash does not separate segments
     _check_escapes("the key", raw[-1])
@@ -72,7 +73,7 @@ def key_of(request: Request, max_bytes: int) -> str:
     except UnicodeDecodeError as error:
         raise Problem("bad-argument", f"the key, percent-decoded, is not UTF-8: {error}") from None
     if len(encode_key(key)) > max_bytes:
-        raise Problem("key-too-long", f"a key may have {max_bytes} bytes, encoded")
+        raise Problem("key-too-long", f"an encoded key may have at most {max_bytes} bytes")
     return key
 
 
@@ -92,8 +93,8 @@ def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, value in pairs:
         if name not in known:
-            there = f"there are {', '.join(sorted(known))}" if known else "there are none here"
-            raise Problem("bad-argument", f"no parameter {name[:40]!r}: {there}")
+            allowed = f"this request takes {', '.join(sorted(known))}" if known else "this request takes none"
+            raise Problem("bad-argument", f"unknown parameter {name[:40]!r}: {allowed}")
         if name in found:
             raise Problem("bad-argument", f"{name} is given twice")
         found[name] = value
@@ -102,7 +103,7 @@ def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
 
 def _check_escapes(what: str, data: bytes) -> None:
     if _NO_ESCAPE.search(data):
-        raise Problem("bad-argument", f"{what} holds a % without two hexadecimal digits: the character itself is %25")
+        raise Problem("bad-argument", f"{what} has a % without two hexadecimal digits: write a literal % as %25")
 
 
 def timeout_of(parameters: dict[str, str]) -> float:
@@ -150,6 +151,7 @@ def number_of(text: str, name: str) -> int | float:
 
 
 def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> float | None:
+    """Return a parameter that is a duration, in seconds, or None if it is absent. Raises `Problem` if it is invalid."""
     text = parameters.get(name)
     if text is None:
         return None
@@ -190,7 +192,7 @@ class Condition:
         """The revision that the condition names, or None if no key can have this ETag. Raises `Problem` if the header
         does not contain exactly one ETag."""
         if len(self.tags) != 1:
-            raise Problem("any-revision", "give If-Match one ETag: that of the GET that read the value")
+            raise Problem("any-revision", "If-Match must have exactly one ETag, as returned by a GET of this key")
         weak, text = self.tags[0]
         canonical = text.isascii() and text.isdigit() and len(text) < 19 and str(int(text)) == text
         return int(text) if canonical and not weak else None
@@ -284,32 +286,40 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
 def transaction_of(body: bytes) -> TransactionBody:
     """Parse the body of a transaction request. Raises `Problem` if it is invalid."""
     try:
-        asked = msgspec.convert(_parsed(body), TransactionBody)
+        asked = msgspec.convert(_parse_strictly(body), TransactionBody)
     except (ValueError, RecursionError) as error:  # msgspec's and json's errors are ValueErrors
         raise Problem("bad-argument", f"the body is not a valid transaction: {error}") from None
-    for key in (part.key for part in (*asked.compare, *asked.operations)):
-        if not is_utf8(key):
-            raise Problem("bad-argument", f"the key {key[:40]!r} is not UTF-8")
+    for part in (*asked.compare, *asked.operations):
+        if not is_utf8(part.key):
+            raise Problem("bad-argument", f"the key {part.key[:40]!r} is not UTF-8")
     for compare in asked.compare:
-        if compare.absent is (compare.revision is not None):
-            raise Problem("bad-argument", f"compare {compare.key[:40]!r}: give revision, or absent as true")
-        if compare.revision is not None and not 0 <= compare.revision < 2**63:
-            raise Problem("bad-argument", f"compare {compare.key[:40]!r}: no write can have had this revision")
+        _check_compare(compare)
     return asked
 
 
-def _parsed(body: bytes) -> Any:
-    return json.loads(body, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_finite)
+def _check_compare(compare: Compare) -> None:
+    """Raise `Problem` unless a condition has exactly one of `absent` and a valid `revision`."""
+    subject = f"compare {compare.key[:40]!r}"
+    has_revision = compare.revision is not None
+    if has_revision == compare.absent:
+        raise Problem("bad-argument", f'{subject}: give either "revision" or "absent": true')
+    if compare.revision is not None and not 0 <= compare.revision < 2**63:
+        raise Problem("bad-argument", f"{subject}: the revision must be from 0 to 2**63 - 1")
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _parse_strictly(body: bytes) -> Any:
+    """Parse JSON. Raises `ValueError` for duplicate members, NaN and infinite numbers, which `json` accepts."""
+    return json.loads(body, object_pairs_hook=_without_duplicates, parse_constant=_refuse_constant, parse_float=_finite)
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         raise ValueError("an object has a member twice")
     return found
 
 
-def _no_number(name: str) -> Any:
+def _refuse_constant(name: str) -> Any:
     raise ValueError(f"{name} is not a JSON number")
 
 
@@ -351,7 +361,7 @@ def is_json(parameters: dict[str, str]) -> bool:
 def json_value_of(body: bytes) -> Any:
     """Return the value of a JSON body. Raises `Problem` if it is malformed."""
     try:
-        return _parsed(body)
+        return _parse_strictly(body)
     except (ValueError, RecursionError) as error:
         raise Problem("bad-argument", f"type=json, but the body is not valid JSON: {error}") from None
 
@@ -366,12 +376,12 @@ def value_of(body: bytes, content_type: str) -> str | bytes:
         return body
 
 
-def json_of(value: Any, wary: bool) -> str:
-    """Like `to_json`, but refuse an int of more than `MAX_BITS` bits if `wary` is set (see `Caller.wary`)."""
-    return to_json(value, MAX_BITS if wary else None)
+def json_of(value: Any, untrusted: bool) -> str:
+    """Like `to_json`, but refuse an int of more than `MAX_BITS` bits if the value is `untrusted`."""
+    return to_json(value, MAX_BITS if untrusted else None)
 
 
-def body_of(value: Any, wary: bool) -> tuple[bytes, str]:
+def body_of(value: Any, untrusted: bool) -> tuple[bytes, str]:
     """Return the response body for a value, and its content type. Raises `Problem` if the value is neither text nor
     bytes, and JSON can't represent it."""
     if type(value) is str:
@@ -382,7 +392,7 @@ def body_of(value: Any, wary: bool) -> tuple[bytes, str]:
     if isinstance(value, bytes | bytearray):
         return bytes(value), BYTES
     try:
-        return json_of(value, wary).encode(), JSON
+        return json_of(value, untrusted).encode(), JSON
     except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
         raise Problem(
             "not-representable", f"JSON can't represent this {type(value).__name__}: {error}; read it with Python"

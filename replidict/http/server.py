@@ -35,8 +35,6 @@ from replidict.token_keys import is_token
 
 # -- server -----------------------------------------------------------------------------------------------------------
 #
-# Opens the listening socket and configures uvicorn.
-#
 # Rules:
 #
 # 1. If the address has no host, the server listens on loopback. Without a token, it refuses to listen anywhere else.
@@ -180,7 +178,7 @@ class HttpServer:
         except OSError as error:  # another process may have started to listen on the port after this socket was bound
             port = self._bound.getsockname()[1]
             raise ReplidictError(
-                f"can't listen for HTTP on port {port}: {error.strerror}: the node itself, or another program, listens "
+                f"can't listen for HTTP on port {port}: {error.strerror}. The node itself or another program listens "
                 "there: choose another port"
             ) from error
         self._thread.start()
@@ -265,7 +263,8 @@ class _StoppedEarly(BaseException):
 
 
 class _Signals:
-    """Handles signals (rules 1 and 4). Created before the node is opened, because startup may be slow."""
+    """Stops the process on SIGTERM and SIGINT, and reloads its certificates on SIGHUP. Created before the node is
+    opened, because startup may be slow."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -294,7 +293,8 @@ class _Signals:
         if self._opened is None:
             raise _StoppedEarly
         is_first = self._requests.first is None
-        if self._requests.note() or is_first:
+        is_second = self._requests.note()  # False for a duplicate of the first signal
+        if is_first or is_second:
             notify("STOPPING=1", "STATUS=Finishing requests in progress")
             self._opened[1].stop()
 
@@ -304,7 +304,7 @@ class _Signals:
             return
         try:
             if read_certificates(self._opened[0]):
-                logger.info("%s: has read its certificates again, for all connections from now on", self._name)
+                logger.info("%s: has reloaded its certificates, and uses them for new connections", self._name)
         except (SecurityError, OSError) as error:  # a file may be missing while it is being replaced
             logger.error("%s: keeps using its old certificates: %s", self._name, error)
 
@@ -331,7 +331,7 @@ def _hand_over(d: ReplicatedDict[Any, Any]) -> list[tuple[int, str]]:
     """Transfer leadership if this node has it. Returns the lines to log, with their levels. They are logged after the
     node is closed, because logging may block."""
     status = d.status()
-    if not (status.is_leader and status.peers) or status.standbys:  # `close` then moves leadership along with the vote
+    if not (status.is_leader and status.peers) or status.standbys:  # with a standby, `close` hands over instead
         return []
     try:
         d.transfer_leadership(timeout=HAND_OVER_SECONDS)

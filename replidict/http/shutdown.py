@@ -57,12 +57,13 @@ class ShutdownDeadline:
             self._sender.send(bytes([signal.SIGTERM]))
 
     def node_closed(self, status: int) -> None:
-        """Only the last log line remains. If that blocks, exit with this status."""
+        """Note that the node is closed, and only the last log lines remain. If they block, exit with this status."""
         self._status = status
         self.begin()
         self._closed.set()
 
     def _watch(self) -> None:
+        """In a thread, wait for a stop signal, and end the process if the shutdown then misses its deadline."""
         with self._receiver:
             while (number := self._receiver.recv(1)) and number[0] not in self._signals:
                 pass

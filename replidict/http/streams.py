@@ -118,7 +118,7 @@ class Watches:
         parameters = parameters_of(request, {"prefix", "after"})
         after = request.headers.get("Last-Event-ID", parameters.get("after"))
         if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
-            raise Problem("bad-argument", f"after={after[:40]!r}: must be a revision, as the ids of events are")
+            raise Problem("bad-argument", f"after={after[:40]!r}: must be a revision, such as the id of an event")
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
@@ -127,13 +127,13 @@ class Watches:
         watch = self._dict.aio.watch(prefix=prefix, after=None if after is None else int(after))
         if not self._open.take(caller.token_id, MAX_WATCHES):
             watch.close()
-            raise Problem("busy", f"{self._open.total} clients watch this node, and it takes no more: try another node")
+            raise Problem("busy", f"{self._open.total} clients watch this node, which is the limit: try another node")
         if caller.visible(prefix) != [prefix]:
             limit_to(watch, caller.sees_key)
         return EventStream(self._events(watch, caller), partial(self._open.give_back, caller.token_id))
 
     async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
-        """Return the event for the next change, or None after `seconds`. The decoded change may be much larger."""
+        """Return the event for the next change, or None after `seconds`. The token is checked meanwhile."""
         deadline = time.monotonic() + seconds
         while True:
             change = await watch.next(seconds if caller.token_id is None else min(seconds, CHECK_SECONDS))
@@ -141,13 +141,14 @@ class Watches:
             if change is not None:
                 caller.check_room()
                 stored = (data for event in change.events for data in (event.value, event.previous) if data is not None)
-                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.wary))
+                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.untrusted))
                 caller.check_room()
                 return f"id: {change.revision}\ndata: {data}\n\n"
             if (seconds := deadline - time.monotonic()) <= 0:
                 return None
 
     async def _events(self, watch: Watch[str, Any], caller: Caller) -> AsyncGenerator[str]:
+        """Yield the events of one stream. If an error ends the stream, the last event says why."""
         last_id = -1
         try:
             async with watch:
@@ -155,7 +156,7 @@ class Watches:
                     event = await self._next(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
                     if event is not None:
                         yield event
-                    else:  # a heartbeat, with an id if the revision has changed (rule 1)
+                    else:  # a heartbeat, with an id if the revision has changed, so that the client resumes there
                         yield ":\n\n" if watch.revision == last_id else f":\nid: {watch.revision}\n\n"
                     last_id = watch.revision
         except HistoryLost as lost:
@@ -170,29 +171,31 @@ class Watches:
             yield ": this node has stopped\n\n"
 
 
-def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], wary: bool) -> str:
+def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], untrusted: bool) -> str:
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            fields["value"] = _shown(event.value, decode, wary, fields)
-        fields["previous"] = _shown(event.previous, decode, wary, fields)
+            fields["value"] = _shown(event.value, decode, untrusted, fields)
+        fields["previous"] = _shown(event.previous, decode, untrusted, fields)
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(data: bytes | None, decode: Callable[[object, bytes], Any], wary: bool, fields: dict[str, object]) -> Json:
+def _shown(
+    data: bytes | None, decode: Callable[[object, bytes], Any], untrusted: bool, fields: dict[str, object]
+) -> Json:
     """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. Unless
-    `wary` is set, a `DecodingError` is raised instead, which ends the stream."""
+    `untrusted` is set, a `DecodingError` is raised instead, which ends the stream."""
     try:
         value = None if data is None else decode(fields["key"], data)
     except DecodingError as error:
-        if not wary:
+        if not untrusted:
             raise
         fields["unshown"] = str(error)
         return Json("null")
     try:
-        return Json(json_of(value, wary))
+        return Json(json_of(value, untrusted))
     except (TypeError, ValueError, RecursionError, NotImplementedError):
         fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")
@@ -218,7 +221,7 @@ MAX_PAGES = 32
 EVERY = 1.0
 """How often the node is queried, in seconds."""
 
-GLANCE = 0.2
+CHANGE_POLL = 0.2
 """How often to check whether the leader or a connection has changed, in seconds."""
 
 WITHIN = 10.0
@@ -310,8 +313,8 @@ class Live:
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         caller = caller_of(request)
         if not self._open.take(caller.token_id, MAX_PAGES):
-            raise Problem("busy", f"{self._open.total} pages are connected, and this node takes no more: try another")
-        if self._open.total == 1:
+            raise Problem("busy", f"{self._open.total} status pages are open, which is the limit: try another node")
+        if self._open.total == 1:  # the first stream starts the polling
             self._next = asyncio.get_running_loop().create_future()
             self._members = ()
             self._programs = None
@@ -341,13 +344,13 @@ class Live:
 
     async def _poll_members(self, asked: asyncio.Event) -> None:
         while True:
-            self._members = await self._or(self._members, self._dict.members)
+            self._members = await self._call_or_keep(self._members, self._dict.members)
             asked.set()
             await asyncio.sleep(EVERY)
 
     async def _poll_programs(self) -> None:
         while True:
-            self._programs = await self._or(None, core_of(self._dict).runner.cluster.programs)
+            self._programs = await self._call_or_keep(None, core_of(self._dict).runner.cluster.programs)
             await asyncio.sleep(EVERY)
 
     async def _poll_prefixes(self) -> None:
@@ -357,12 +360,13 @@ class Live:
             await asyncio.sleep(EVERY)
 
     async def _poll_node(self, members_asked: asyncio.Event) -> None:
+        """Publish a new page to all streams every `EVERY` seconds, or sooner if the leader or a connection changes."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(READ_WITHIN):
                 await members_asked.wait()
         page: _Page | None = None
         while True:
-            page = await self._or(page, self._describe)
+            page = await self._call_or_keep(page, self._describe)
             self._next.set_result(page)
             self._next = asyncio.get_running_loop().create_future()
             await self._wait_for_change()
@@ -371,19 +375,20 @@ class Live:
         before = self._summary()
         deadline = time.monotonic() + EVERY
         while time.monotonic() < deadline and self._summary() == before:
-            await asyncio.sleep(GLANCE)
+            await asyncio.sleep(CHANGE_POLL)
 
     def _summary(self) -> object:
         status = self._dict.status()
         return status.term, status.leader, status.role, status.connected, self._members != ()
 
-    async def _or(self, before: Any, call: Callable[[], Any]) -> Any:
+    async def _call_or_keep(self, before: Any, call: Callable[[], Any]) -> Any:
         """Run `call` in a thread. Returns its result, or `before` if it fails."""
         with contextlib.suppress(Problem, ReplidictError):
             return await self._asking.run(call, WITHIN)
         return before
 
     def _describe(self) -> _Page:
+        """Collect the data of the page. This may block, so it runs in a thread."""
         locks: tuple[LockInfo, ...] = ()
         quotas: list[Quota] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, the status below says so

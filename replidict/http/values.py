@@ -1,7 +1,7 @@
 """Decodes stored values and converts them for responses, without holding up the event loop or the node.
 
-A large value may take seconds, so it is converted in a thread. Text and bytes are only copied, and need none. Callers
-without an access token have threads of their own, and are never refused: each connection asks for one at a time.
+A large value may take seconds, so it is converted in a thread. Text and bytes are only copied, so they need no thread.
+Callers without an access token have their own threads, with an unlimited queue: each connection adds at most one call.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from replidict.http.limits import Bulkhead
 INLINE_BYTES = 16 * 1024
 """Values of up to this size together are converted in the event loop's thread."""
 
-_LONG_TEXT_OR_BYTES = (b"\xc5", b"\xc6", b"\xda", b"\xdb")
+_LONG_TEXT_OR_BYTES = (b"\xc5", b"\xc6", b"\xda", b"\xdb")  # MessagePack's bin 16, bin 32, str 16 and str 32
 
 Converted = TypeVar("Converted")
 

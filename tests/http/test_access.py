@@ -215,7 +215,7 @@ def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
     token = d.create_token("app", read="app/")
     monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", token)
     for kind, make in ((ValueError, lambda: asgi(d, token=token)), (SecurityError, lambda: token_of(None))):
-        with pytest.raises(kind, match="it would allow everything") as caught:
+        with pytest.raises(kind, match="own token allows everything") as caught:
             make()
         assert token not in str(caught.value)
 

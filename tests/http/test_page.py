@@ -182,7 +182,7 @@ def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch)
     """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
     looked: list[Live] = []
     monkeypatch.setattr(streams, "EVERY", 0.05)
-    monkeypatch.setattr(streams, "GLANCE", 0.01)
+    monkeypatch.setattr(streams, "CHANGE_POLL", 0.01)
     describe = Live._describe
 
     def counted(self: Live) -> object:
