@@ -730,6 +730,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         body.state.finish_body()
                     except Exception:
                         reraise_signal()
+                        # Stale data may have caused the error. If so, `Body` suppresses it, and the loop retries.
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
                         raise
@@ -738,21 +739,23 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         current = True
                         body.check()
                 if answers is not None and answers.missing is not None:
-                    if (changed := body.slips or answers.changed_between_runs(body.state.reads)) is None:
+                    # The body was aborted by a read that needs the node. Fetch the answer, and run the body again.
+                    changed = body.self_conflicts or answers.changed_between_runs(body.state.reads)
+                    if changed is None:
                         await self._driver.run(answers.fetch, core.seconds(timeout), tries.is_late())
                         continue
-                    keys = tuple(changed)
+                    conflicting = tuple(changed)
                 elif body.error is None:
                     try:
                         await self._driver.run(body.state.commit, tries.seconds(), token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
-                        keys = error.keys
+                        conflicting = error.keys
                 else:
-                    keys = tuple(body.changed)
+                    conflicting = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                answers = answers and Answers()
-                await waiter.run(tries.again(keys, body))
+                answers = answers and Answers()  # the old answers may be stale
+                await waiter.run(tries.again(conflicting, body))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 
@@ -1066,7 +1069,8 @@ async def find_token(
     a: AsyncDict[Any, Any], token_id: str, seconds: float, linearizable: bool = False
 ) -> TokenRecord | None:
     """Return the access token with this id, or None if there is no valid one."""
-    return next(iter((await a._driver.run(asking, queries.Tokens(token_id), seconds, linearizable)).tokens), None)
+    answer = await a._driver.run(asking, queries.Tokens(token_id), seconds, linearizable)
+    return next(iter(answer.tokens), None)
 
 
 async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], seconds: float) -> int:
@@ -1079,14 +1083,14 @@ async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], secon
 
 
 # -- opening ----------------------------------------------------------------------------------------------------------
-#
-# `open`, `attach` and `connect`: open a dict without blocking the event loop.
 
 
 P = ParamSpec("P")
 
 
 def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Returned]], Callable[P, Returned]]:
+    """Return a decorator that gives a function the parameters of `make`, for type checkers and `help`."""
+
     def same(function: Callable[..., Returned]) -> Callable[P, Returned]:
         returned = inspect.signature(function).return_annotation
         # `inspect.signature` reads this attribute, but the type `Callable` doesn't declare it.
@@ -1100,8 +1104,8 @@ def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Ret
 def open(*args: Any, **arguments: Any) -> Opening:
     """Open a dict for use with asyncio: `async with replidict.aio.open(path, ...) as a`.
 
-    Neither opening nor closing blocks the event loop. Opening also waits as the first plain read would, but never
-    fails for that (see `ReplicatedDict.wait_ready`). If opening is cancelled, the dict is closed before
+    Neither opening nor closing blocks the event loop. Opening also waits for a leader, as the first plain read would,
+    but doesn't fail without one (see `ReplicatedDict.wait_ready`). If opening is cancelled, the dict is closed before
     `CancelledError` is raised.
 
     Args:

@@ -1,4 +1,5 @@
-"""Calls that a coroutine can't make directly: blocking functions, and requests for both `await` and `async with`."""
+"""Helpers for coroutines: `in_thread` runs a blocking function, and `Taking` is a call that works with both `await` and
+`async with`."""
 
 from __future__ import annotations
 
@@ -23,9 +24,11 @@ from replidict.runtime.threads import OWN_THREADS
 async def in_thread(
     function: Callable[[], Returned], *, cancellable: bool = False, only_reads: bool = False
 ) -> Returned:
-    """Run a blocking function in a dedicated thread, and return its result. A cancelled call waits until the thread
-    has finished, unless the function `only_reads`. If the function is `cancellable`, it is told to give up (see
-    `runtime.cancellation`)."""
+    """Run a blocking function in a dedicated thread, and return its result.
+
+    A cancelled call waits until the thread has finished, unless `only_reads` is set. With `cancellable`, it also asks
+    the function to stop early (see `runtime.cancellation`).
+    """
     outcome: Future[Returned] = Future()
     outcome.set_running_or_notify_cancel()  # so that the thread can set it even if `over` is cancelled
     cancellation = Cancellation()
@@ -78,8 +81,8 @@ async def ended(
 
 
 def must_end(task: asyncio.Task[Any], error: BaseException) -> bool:
-    """Whether an error from the program's coroutine is meant to end the task that awaits it. If the task is not being
-    cancelled, a `CancelledError` only means that something was cancelled that the coroutine awaits."""
+    """Whether an error from the program's coroutine must end the task that awaits it. A `CancelledError` does so only
+    if that task itself is being cancelled. Otherwise the coroutine has merely awaited something that was cancelled."""
     return isinstance(error, GeneratorExit) or (isinstance(error, CancelledError) and task.cancelling() > 0)
 
 

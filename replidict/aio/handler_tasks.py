@@ -1,7 +1,7 @@
-"""Keeps `sys.exit` in a task that a job's handler has created from ending the event loop.
+"""Stops a `sys.exit` in a job handler's subtask from ending the event loop.
 
-asyncio passes a task's `SystemExit` to whoever runs the loop, so the worker can't catch it. A handler creates tasks
-without saying so, in `gather` and, before Python 3.12, in `wait_for`. Only a task factory gets to see those.
+asyncio passes a task's `SystemExit` to whoever runs the loop, so the worker can't catch it. Handlers also create tasks
+implicitly, in `gather` and, before Python 3.12, in `wait_for`. Only a task factory can wrap all of those.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ def containing_exits() -> Iterator[None]:
 
 
 class _TaskFactory:
+    """Creates the loop's tasks. In those of a handler, `SystemExit` becomes a `RuntimeError`."""
+
     users = 0
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:

@@ -85,6 +85,7 @@ class Leadership(Unpicklable):
         await self.stop()
 
     async def _campaign(self) -> None:
+        """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
         copy = self._core.copy
         pause = 0.0
         while True:
@@ -97,9 +98,11 @@ class Leadership(Unpicklable):
             except ReplidictError as error:
                 if copy.failure is None:
                     self.error = error
-                    logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
+                    logger.exception(
+                        "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
+                    )
                 return
-            assert held is not None, "it waits for as long as it takes"
+            assert held is not None, "`acquire` has no timeout here"
             began = copy.clock()
             result = await self._lead(held, waiter)
             if result is WorkResult.FINISHED:
@@ -137,6 +140,7 @@ class Leadership(Unpicklable):
                 await self._driver.run(release, held, self._core.timeout)
 
     async def _do(self, held: Held) -> None:
+        """Await the program's function. This is the body of the work's task."""
         try:
             result = self._work(held)
             if not isawaitable(result):
@@ -149,14 +153,17 @@ class Leadership(Unpicklable):
             if not is_from_signal(error):  # log it here, because the event loop may never run again
                 self.error = failure_of(error)
                 logger.error(
-                    "this candidate for the leadership of %r has ended, because its work called sys.exit(%r). That "
+                    "run_as_leader(%r) has stopped, because its function called sys.exit(%r). That "
                     "ends the whole event loop. Return to stop leading, or raise an error to be run again",
                     self._spec.name, error.code,
                 )  # fmt: skip
             raise
 
     def _outcome(self, work: asyncio.Task[None], held: Held) -> WorkResult:
-        """Return how the work has ended, and log its error. The candidate cancels it only after setting `held.lost`."""
+        """Return how the work has ended, and log its error.
+
+        The candidate sets `held.lost` before it cancels the work, so a cancellation without `held.lost` is a failure.
+        """
         is_lost = held.lost.is_set()
         try:
             error = work.exception()
@@ -168,9 +175,9 @@ class Leadership(Unpicklable):
             return WorkResult.LOST if is_lost else WorkResult.FINISHED
         self.error = failure_of(error)
         hint = CANCELLED_HINT if isinstance(error, asyncio.CancelledError) else ""
-        logger.error("the work of the leader of %r failed%s", self._spec.name, hint, exc_info=error)
+        logger.error("the function of run_as_leader(%r) failed%s", self._spec.name, hint, exc_info=error)
         return WorkResult.LOST if is_lost else WorkResult.FAILED
 
     def __repr__(self) -> str:
-        state = "leads" if self.is_leader else "over" if self._task.done() else "stands"
+        state = "leader" if self.is_leader else "stopped" if self._task.done() else "candidate"
         return f"<{type(self).__name__} {self._spec.name!r}, {state}>"

@@ -24,7 +24,7 @@ class Lease(BaseLease):
         self._driver = driver
 
     async def revoke(self) -> None:
-        """End the lease now, and delete all its keys in a single change. Does nothing if the lease has already ended.
+        """End the lease now, and delete its keys, up to 1,000 in one change. Does nothing if it has already ended.
 
         `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If the call is
         cancelled, the lease still ends.

@@ -13,7 +13,8 @@ from replidict.api.listener import BaseListener
 from replidict.api.watch import Event
 
 _listeners: set[Listener] = set()
-"""An event loop has only weak references to its tasks, and the program may drop its listener."""
+"""Keeps the running listeners alive. An event loop has only weak references to its tasks, and the program may drop its
+listener."""
 
 
 class Listener(BaseListener):
@@ -47,7 +48,7 @@ class Listener(BaseListener):
                 async for change in self._watch:
                     await self._report(self._events(change))
         finally:
-            self._forget()  # the loop of a simulated process runs no callbacks once that has ended
+            self._forget()  # in a simulation, the done callback doesn't run once the process has ended
 
     async def _report(self, events: Iterator[Event[Any, Any]]) -> None:
         for count, event in enumerate(events, 1):

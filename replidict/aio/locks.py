@@ -78,7 +78,8 @@ class Lock(BaseLock):
                 raise
 
     def __repr__(self) -> str:
-        held = f"{len(self._permits)} of {self._spec.permits} permits held" if self._spec.permits > 1 else (
-            "locked" if self._permits else "unlocked"
-        )  # fmt: skip
+        if self._spec.permits > 1:
+            held = f"{len(self._permits)} of {self._spec.permits} permits held"
+        else:
+            held = "locked" if self._permits else "unlocked"
         return f"<replidict.aio.Lock object {self.name!r}, {held} here, at {id(self):#x}>"

@@ -121,7 +121,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
             self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
         else:
             self._reader = _Placeholder(d._core, prefix, after, self._waiter.wake)
-        self._is_new = after is None
+        self._is_new = after is None  # True only until the event loop next runs, if the start needs a wait
         self._is_entered = False
         if isinstance(self._reader, RemoteEntryReader | _Placeholder):
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
@@ -138,7 +138,11 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
     @override
     async def _start(self) -> None:
-        """Begin at the node's newest entry, unless the program may have caused entries since it called `follow`."""
+        """Finish opening the follower.
+
+        It begins at the node's newest entry only if the program has entered it right after `follow`. Otherwise the
+        program may have appended entries in between, and must get those too.
+        """
         is_from_now = self._is_new and self._is_entered
         self._is_new = False
         if isinstance(self._reader, _Placeholder):
@@ -147,6 +151,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
             await self._waiter.run(self._reader.start_now())
 
     def _replace_placeholder(self, is_from_now: bool) -> Steps[None]:
+        """Wait until the copy can be read, and create the real reader."""
         placeholder = self._reader
         core = self._core
         if not isinstance(core, DictCore):  # the follower is closed

@@ -64,7 +64,7 @@ class Inbox:
                 self._woken.popleft().forget()
             self._scheduled = False
         except Exception:  # an error in a custom event loop must not stop the node
-            logger.exception("an event loop can't be woken")
+            logger.exception("can't wake an event loop, so its coroutines don't get this node's answers")
 
     def _empty(self) -> None:
         """Wake the coroutines whose waiters were woken. Runs in the event loop."""
@@ -130,11 +130,11 @@ class TaskWaiter(Waiter):
         """Wait until `wake` is called, for at most `seconds`. Returns False after a timeout. Only one task at a time
         may wait."""
         if self._waiting is not None and not self._waiting.done():
-            raise RuntimeError("another task waits for this: one at a time may use it")
+            raise RuntimeError("another task is already waiting on this object: only one task at a time may use it")
         if not self.woken:
             loop = asyncio.get_running_loop()
             if self._inbox.loop() is not loop:
-                raise RuntimeError("this belongs to another event loop: use it where it was made")
+                raise RuntimeError("this object belongs to another event loop: use it in the loop that created it")
             waiting = loop.create_future()
             self._waiting = waiting
             timer = None if seconds is None else loop.call_later(seconds, _resolve, waiting)

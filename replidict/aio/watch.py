@@ -26,7 +26,7 @@ class WaitingIterator(BaseIterator[Given]):
 
     def __init__(self, driver: Driver) -> None:
         super().__init__(driver.core, driver.waiter())
-        self._given = 0
+        self._calls = 0
 
     async def _start(self) -> None:
         """Wait for what the constructor could not wait for."""
@@ -34,8 +34,8 @@ class WaitingIterator(BaseIterator[Given]):
     async def _next(self, timeout: Seconds | None) -> Given | None:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
         await self._start()
-        self._given += 1
-        if self._given % AT_ONCE == 0:
+        self._calls += 1
+        if self._calls % AT_ONCE == 0:
             await asyncio.sleep(0)
         return await self._waiter.run(self._read(timeout))
 
@@ -91,8 +91,11 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
 
     @override
     async def _start(self) -> None:
-        """The constructor can't wait for the node of a partial copy. So the first `await` does, unless the event loop
-        has run in between: without a snapshot, the program may then count on changes that it has caused meanwhile."""
+        """Wait until the node of a partial copy has registered this watch, which the constructor can't wait for.
+
+        That may move the start of the watch forward. So without a snapshot, it is skipped if the event loop has run
+        since the constructor: the program may have made changes meanwhile, and must get those too.
+        """
         if self._is_new:
             self._is_new = False
             await self._waiter.run(self._reader.start_now(self._waiter))

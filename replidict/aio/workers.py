@@ -1,4 +1,4 @@
-"""`Worker`, which runs the jobs of a queue in tasks. `api.workers` describes the rules."""
+"""`Worker`, which runs the jobs of a queue in tasks. `api.workers` describes how workers work."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Worker(BaseWorker):
             ticks = asyncio.create_task(_tick())
             try:
                 await ended(self._task, on_cancel=self._on_cancel)
-                await asyncio.sleep(self._until_copy_arrives)
+                await asyncio.sleep(self._duplicate_signal_wait)
             finally:
                 ticks.cancel()
         if self._error is not None:
@@ -94,6 +94,7 @@ class Worker(BaseWorker):
         return "Its task was cancelled, but has caught the CancelledError or is still cleaning up"
 
     async def _supervise(self) -> None:
+        """Start a task for each slot. When the grace period ends, give back the running jobs and cancel those tasks."""
         waiter = self._supervisor
         assert isinstance(waiter, TaskWaiter)
         tasks = [
@@ -120,6 +121,7 @@ class Worker(BaseWorker):
                 self._note_end()
 
     async def _run(self, slot: Slot) -> None:
+        """Take jobs and run them, one at a time, until the worker stops."""
         waiter = slot.waiter
         task = asyncio.current_task()
         assert isinstance(waiter, TaskWaiter) and task is not None
@@ -148,6 +150,7 @@ class Worker(BaseWorker):
             self._log_failure(slot, job, error)
 
     async def _call(self, slot: Slot, parent: asyncio.Task[None], job: object) -> object:
+        """Await the handler. If the slot's task, `parent`, is cancelled meanwhile, give the job back."""
         in_handler.set(self._only_ends_attempt)
         result = self._handler(job)
         if not isawaitable(result):
@@ -159,7 +162,7 @@ class Worker(BaseWorker):
         try:
             return await result
         finally:
-            if parent.cancelling():  # whatever the handler has made of its `CancelledError`
+            if parent.cancelling():  # even if the handler has caught its `CancelledError`
                 self._give_back(slot)
 
 

@@ -110,7 +110,7 @@ class Archive:
     """
 
     def __init__(self, location: str | os.PathLike[str], *, codec: Codec = DEFAULT_CODEC) -> None:
-        place_at(location)  # checks it
+        place_at(location)  # raises if the location is invalid
         self._location = location
         self._codec = codec
 
@@ -158,7 +158,7 @@ class Archive:
             StorageError: There is no archive at this location, or one of its files is damaged.
             DecodingError: One of the values can't be decoded.
         """
-        hash(key)
+        hash(key)  # raises `TypeError`, as a dict would
         where = key if type(key) is str else canonical_key_of(key)
 
         def read(source: Contents) -> tuple[KeyHistory, list[StoredVersion]]:
@@ -183,17 +183,20 @@ class Archive:
 
 
 def is_foreign(core: DictCore[Any, Any], past: Past, revision: int) -> bool:
-    """Whether a state is known to be neither from this dict's cluster, nor from one that it has replaced.
+    """Whether `past` is known to come from an unrelated cluster: neither this dict's, nor one that it was restored or
+    recovered from.
 
-    `revision` is the dict's. A restore raises that to a number that is made from the time. If the other cluster was
-    still written after that time, this one is only a copy of it.
+    `revision` is the dict's current revision. A restore sets the revision to a number derived from the time. If the
+    other cluster was still written after that time, this cluster has not replaced it, and is only a copy of it.
     """
     owner = past._state.source.owner
     identity = _identity_of(core)
     if owner.may_be(Owner(identity, core.copy.status().cluster_id)):
         return False
-    is_later = past.revision < revision and past._state.source.written <= revision / NUMBERS_PER_SECOND + 2
-    return not (is_later and owner.may_be(Owner(identity)))
+    restored_at = revision / NUMBERS_PER_SECOND
+    has_ended_before = past.revision < revision and past._state.source.written <= restored_at + 2
+    is_predecessor = has_ended_before and owner.may_be(Owner(identity))
+    return not is_predecessor
 
 
 def _identity_of(core: DictCore[Any, Any]) -> str:
@@ -204,7 +207,7 @@ def _identity_of(core: DictCore[Any, Any]) -> str:
     if isinstance(link, LocalLink) and not core.copy.origin:
         path = core.runner.path
         stored = reading(path, lambda source: source.owner.identity)
-        return stored or Archive(path).at()._state.source.owner.identity  # a young dict has it only in its log
+        return stored or Archive(path).at()._state.source.owner.identity  # a new dict has it only in its log
     return core.copy.origin
 
 
@@ -215,7 +218,7 @@ def revert(core: DictCore[Any, Any], past: Past, dry_run: bool, seconds: float) 
     if (counts.changed or counts.deleted) and is_foreign(core, past, plan.revision):
         logger.warning(
             "%s belongs to another cluster, and reverting to it overwrites %s and deletes %d. If that is a "
-            "mistake, revision %d of this cluster's own history has them",
+            "mistake, revert to revision %d of this cluster's own history",
             past._state.source.name, counted(counts.changed, "key"), counts.deleted, plan.revision,
         )  # fmt: skip
     if dry_run:
@@ -232,6 +235,9 @@ def reverting(core: DictCore[Any, Any], past: Past) -> Reverting:
         raise TypeError(f"revert needs what Archive.at returns, not a {type(past).__name__}")
     state = past._state
     state.refuse_if_ambiguous()
-    return Reverting(
-        core.keyspace, state, lambda: max(int((time.time() - state.epoch) * 1000), state.coordination.clock.now)
-    )
+
+    def now_on_its_clock() -> int:
+        """Return the present time on the cluster's clock of the earlier state, in milliseconds."""
+        return max(int((time.time() - state.epoch) * 1000), state.coordination.clock.now)
+
+    return Reverting(core.keyspace, state, now_on_its_clock)

@@ -1,4 +1,8 @@
-"""`DictCore`: what an open dict shares with its asyncio interface, locks, queues, watches and transactions."""
+"""`DictCore`: the state of an open dict, which its asyncio interface, locks, queues, watches and transactions share.
+
+A public method validates its arguments, and passes a generator of `calls.operations` to `DictCore.run`. The generator
+submits the request to the node, and yields whenever it has to wait. So threads and coroutines can run the same code.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ class BackupMaker(Protocol):
 
 
 class Runner(Protocol):
-    """What runs a dict's copy. Reading an attribute never blocks."""
+    """Starts and stops a dict's copy, and owns its threads. Reading an attribute never blocks."""
 
     @property
     def copy(self) -> DictCopy:
@@ -123,15 +127,15 @@ class DictCore(Generic[K, V]):
         timeout: float,
         view: tuple[Keyspace, ValueCodec] | None = None,
     ) -> None:
-        """`view` defaults to the whole dict, without a type."""
+        """`view` is the keyspace and the codec of a sub-dict. It defaults to the whole dict, without a type."""
         self.runner = runner
         self.copy = runner.copy
         self.options = options
         self.timeout = timeout
-        self.keyspace, self.codec = view or (
-            Keyspace(self.copy, options),
-            ValueCodec(labelled(codec, self.copy.is_fully_labelled), options),
-        )
+        if view is None:
+            labelled_codec = labelled(codec, self.copy.is_fully_labelled)
+            view = Keyspace(self.copy, options), ValueCodec(labelled_codec, options)
+        self.keyspace, self.codec = view
         self.operations = Operations[K, V](self.copy, self.keyspace, self.codec, partial(is_hidden, self.codec))
         self.listing = self.keyspace if self.codec.converter is None else TypedListing(self.keyspace, self.codec)
         """Lists and counts the keys that the program sees."""
@@ -153,7 +157,7 @@ class DictCore(Generic[K, V]):
         return self.view(keyspace, self.codec.for_view(keyspace, given))
 
     def for_entries(self, prefix: str, given: Typing) -> DictCore[K, Any]:
-        """Return the core for a queue or a stream, whose codec takes full keys."""
+        """Return the core for a queue or a stream. Its codec expects full keys, even if this core is a sub-dict's."""
         entries = self.keyspace.full_prefix(text_of(prefix, "prefix", 1))
         codec = self.codec.for_view(self.keyspace.whole, given, entries)
         return self if codec is self.codec else self.view(self.keyspace, codec)
@@ -179,14 +183,16 @@ class DictCore(Generic[K, V]):
             self.copy.await_copy()
 
     def await_confirmation(self, seconds: float) -> None:
-        """Wait as a first read does, for a call whose reads don't know its timeout."""
+        """Block for up to `seconds` until a leader has confirmed the copy of a newly opened dict. A transaction calls
+        this first, because its reads would wait for the dict's timeout instead of its own."""
         if self.copy.is_unconfirmed:
             self.copy.await_copy(seconds)
 
     def wait_before_read(
         self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None
     ) -> Callable[[Waiter], Steps[None]] | None:
-        """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
+        """Return the generator function that must run before a read with these arguments of `get`, or None if the copy
+        can be read at once."""
         seconds = self.seconds(timeout)  # validated even if nothing has to wait
         is_fresh = self._is_fresh(linearizable, max_staleness)
         if is_fresh and self.copy.is_readable:
@@ -194,6 +200,7 @@ class DictCore(Generic[K, V]):
         return partial(Waiter.until_readable if is_fresh else Waiter.read_barrier, seconds=seconds)
 
     def _is_fresh(self, linearizable: bool, max_staleness: Seconds | None) -> bool:
+        """Whether the copy is known to be recent enough for a read, without asking the leader."""
         if linearizable:
             return is_current(self.copy)
         return max_staleness is None or is_recent(self.copy, seconds_of(max_staleness, "max_staleness"))
@@ -206,7 +213,7 @@ class DictCore(Generic[K, V]):
         max_staleness: Seconds | None,
         timeout: Seconds | None,
     ) -> Steps[Row | None]:
-        """Read a key that is not copied, with the arguments of `get`."""
+        """Ask the node for a key that this process doesn't copy. The other arguments are those of `get`."""
         seconds = self.seconds(timeout)
         is_fresh = self._is_fresh(linearizable, max_staleness)
         answer = yield from asking(waiter, query, seconds, linearizable=not is_fresh)
@@ -218,7 +225,8 @@ class DictCore(Generic[K, V]):
         """Read several keys at one revision, with the arguments of `get_many`."""
         listed = keys_of(keys, "get")
         seconds = self.seconds(timeout)
-        items = yield from self.keyspace.finding_many(waiter, listed, seconds, not self._is_fresh(linearizable, None))
+        needs_barrier = not self._is_fresh(linearizable, None)
+        items = yield from self.keyspace.finding_many(waiter, listed, seconds, needs_barrier)
         return {key: self.codec.decode(key, item.value) for key, item in items.items()}
 
     def without_waiting(self) -> DictCore[K, V]:
@@ -227,7 +235,8 @@ class DictCore(Generic[K, V]):
 
     def lock_infos(self, name: str | None = None, seconds: float | None = None) -> tuple[LockInfo, ...]:
         """Return the holders of one lock, or of all locks. `seconds` defaults to the dict's timeout."""
-        return infos_of(self.keyspace.ask(queries.Holders(name), seconds).holders, self.copy.cluster_clock.now())
+        answer = self.keyspace.ask(queries.Holders(name), seconds)
+        return infos_of(answer.holders, self.copy.cluster_clock.now())
 
 
 class HasCore(Protocol[V]):
@@ -237,7 +246,7 @@ class HasCore(Protocol[V]):
 
 
 def warn_of_attribute(d: object, name: str) -> None:
-    """Warn a program that assigns to an attribute of a dict, but means an argument of the constructor."""
+    """Warn of an assignment such as `d.timeout = 5`, which has no effect: that is an argument of the constructor."""
     # A subclass may use these names for its own attributes.
     if name in ("codec", "options", "timeout") and type(d).__module__.partition(".")[0] == "replidict":
         text = f"{name}= is an argument of ReplicatedDict: an attribute with this name changes nothing"

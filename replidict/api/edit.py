@@ -1,10 +1,11 @@
-"""`Edit`: one change to a value in place, for threads and coroutines.
+"""`Edit`: implements `with d.edit(key) as value`, for threads and coroutines.
 
 Rules:
 
-1. The edits of a key take turns at the lock that `transact` uses for that key, so that a block needs to run only once.
-2. The check of the key's revision is what keeps an edit correct. So losing the lock is no error.
-3. An edit is refused inside another one or a transaction. It might wait for their locks, and would be no part of them.
+1. An edit holds the lock that `transact` uses for its key, so edits don't conflict, and a block runs only once.
+2. The value is stored only if the key's revision is unchanged. That keeps an edit correct even if it loses the lock.
+3. An edit is refused inside another edit or a transaction. It might wait for their locks, and would not be atomic with
+   their writes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _running: ContextVar[tuple[Edit, ...]] = ContextVar("replidict.running_edits", d
 
 
 class Edit:
-    """The context manager around `begin`, the program's block and `store`. It releases the lock at its end."""
+    """One edit. Inside its `with` block, run `begin`, the program's block and `store`. The lock is released on exit."""
 
     def __init__(self, core: DictCore[Any, Any], key: Any, seconds: float, task: object = None) -> None:
         """`task` is the calling task, if the edit is awaited."""
@@ -56,14 +57,15 @@ class Edit:
         self.end()
 
     def end(self) -> None:
-        """Release the lock. Idempotent. A thread calls this again after the `with` statement, like `Body.leave`."""
+        """Release the lock. Idempotent. A thread calls this again after the `with` statement, because the exception of
+        a signal handler may interrupt `__exit__`."""
         self._thread = None
         if self._held is not None:
             withdraw(self._held)
         _running.set(tuple(each for each in _running.get() if each._thread is not None))
 
     def begin(self, waiter: Waiter, default: Any) -> Steps[Any]:
-        """Wait for the turn, and return the value. A copy that has been granted the lock has all earlier writes."""
+        """Acquire the key's lock, and return its value. Once the lock is granted, the copy has all earlier writes."""
         core = self._core
         key = self._key
         encoded = core.keyspace.encode(key)
@@ -74,7 +76,8 @@ class Edit:
         if self._held is None:
             raise (yield from not_obtained(waiter, spec.name, self._seconds, "edit"))
         self._revision = None
-        if (item := (yield from core.operations.find(waiter, encoded, self._seconds))) is not None:
+        item = yield from core.operations.find(waiter, encoded, self._seconds)
+        if item is not None:
             self._revision = item.revision
             data = item.value
         if data is None:
@@ -89,7 +92,7 @@ class Edit:
         return self._value
 
     def store(self, waiter: Waiter) -> Steps[None]:
-        """Store the value if it has changed, or if its codec can't tell."""
+        """Store the value, unless it is known to be unchanged."""
         core = self._core
         key = self._key
         if core.codec.has_changed(self._data, self._value) is False:
@@ -102,8 +105,8 @@ class Edit:
 
 
 def is_in_edit(copy: DictCopy, task: object = None) -> bool:
-    """Whether the caller is in the block of an edit of this dict. Two tasks can wait for each other, so an awaited edit
-    doesn't count for another `task`."""
+    """Whether the caller is in the block of an edit of this dict. If `task` is given, the edits of other tasks don't
+    count, because this task can wait for them without blocking them."""
     return any(
         each._core.copy is copy and each._thread == get_ident() and (task is None or each._task in (None, task))
         for each in _running.get()

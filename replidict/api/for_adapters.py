@@ -1,6 +1,8 @@
-"""What `replidict.contrib` needs from a dict beyond its public methods: reads of several keys with their ttls, which
-take one request if the keys are not copied, writes whose ttl also ends by the wall clock, transactions that read
-nothing, and watches that never block."""
+"""Internal features of a dict that the adapters in `replidict.contrib` need.
+
+`Lookup` reads several keys with their ttls, in one request if the keys are not copied. `DatedWrites` stores keys that
+also expire by the wall clock. `BlindWrite` is a transaction without reads, and `NewValues` a watch that never blocks.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ from replidict.status import Quota
 from replidict.version import OLDEST
 
 ANNOUNCED_MAX = 1000
-"""While this many writes are queued, `announce` drops the values for which nobody waits."""
+"""While this many writes are queued, `announce` with `wait=False` drops its value."""
 
 DEFERRED_MAX = 10_000
 """While this many writes are queued, `delete_later` adds no more."""
@@ -106,8 +108,11 @@ class Lookup:
         return await self.d.aio._driver.run(self._listing, prefix)
 
     def to_clear(self, prefix: str, own: str | None = None) -> list[str]:
-        """Return the keys with a prefix that this process may remove. Raises `AccessDenied` unless it may remove all
-        keys with the prefix `own`: a listing would silently leave out those that a token may not read."""
+        """Return the keys with `prefix` that this process may remove.
+
+        Raises `AccessDenied` unless it may remove all keys with the prefix `own`. Without this check, keys that the
+        token may not read would silently be left behind.
+        """
         return self.d._core.run(self._clearing, prefix, own)
 
     async def ato_clear(self, prefix: str, own: str | None = None) -> list[str]:
@@ -131,14 +136,17 @@ class Lookup:
         keyspace = core.keyspace
         yield from waiter.until_readable(core.seconds(self.timeout))  # only then is it known what a token may read
         if not all(core.copy.copies(keyspace.full_key(key)) for key in keys):
-            return (yield from self._asking(waiter, map(Find, _in_parts([*map(keyspace.encode, keys)]))))
+            encoded = [keyspace.encode(key) for key in keys]
+            return (yield from self._asking(waiter, map(Find, _in_batches(encoded))))
         yield from self._catching_up(waiter)
-        return _found(core, [each for key in keys if (each := _locate(core, key)) is not None])
+        located = [_locate(core, key) for key in keys]
+        return _found(core, [each for each in located if each is not None])
 
     def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
-        if not core.keyspace.lists(full_prefix := core.keyspace.full_prefix(prefix)):
+        full_prefix = core.keyspace.full_prefix(prefix)
+        if not core.keyspace.lists(full_prefix):
             return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
         yield from self._catching_up(waiter)
         pairs = core.keyspace.pairs_with_deadlines(prefix, None, None, False)
@@ -158,7 +166,8 @@ class Lookup:
 
 
 def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
-    """Read a copied key. Start again if it was written meanwhile, or an old value could get a new deadline."""
+    """Read a copied key with its deadlines. If the key is written between those reads, start again. Otherwise an old
+    value could be returned with a new deadline."""
     item, _ = core.keyspace.with_deadline(key)
     while item is not None:
         wall_ms = core.copy.wall_deadline_of(item)
@@ -169,7 +178,8 @@ def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
     return None
 
 
-def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
+def _in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
+    """Split keys into batches of about `REQUEST_BYTES`."""
     start = 0
     size = 0
     for end, key in enumerate(keys, 1):
@@ -181,6 +191,7 @@ def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
 
 
 def _found(core: DictCore[str, Any], located: list[_Located]) -> Found:
+    """Return the result of a lookup, in the dict's insertion order."""
     return {
         key: Stored(
             item.revision,
@@ -280,7 +291,8 @@ def can_encode(d: ReplicatedDict[str, Any], value: Any) -> bool:
 
 
 def expects_confirmation(d: ReplicatedDict[Any, Any]) -> bool:
-    """Whether the program's first reads are still waiting for a leader. A read with a short timeout would end that."""
+    """Whether a leader may soon confirm the copy of a newly opened dict. If a read times out before that, the dict
+    stops waiting, and serves data that may be stale."""
     return d._core.copy.expects_confirmation
 
 
@@ -323,7 +335,8 @@ def may_write(d: ReplicatedDict[Any, Any], prefix: str) -> bool:
 
 
 def has_failed(d: ReplicatedDict[Any, Any]) -> bool:
-    """Whether an error has stopped the dict. Unlike `on_stop`, this knows it as soon as a call raises that error."""
+    """Whether an error has stopped the dict. This is true as soon as a call raises that error, whereas the callbacks of
+    `on_stop` run later."""
     return (failure := d._core.copy.failure) is not None and type(failure) is not ClosedError
 
 
@@ -385,7 +398,7 @@ class BlindWrite:
             writes.append(put if ttl is None else cmd.Expiring(put, milliseconds(ttl), None))
         checks = [(key_of(key), revision) for key, revision in self.expected.items()]
         result = core.run(Waiter.write, _prepared(cmd.Transact(checks, writes)), core.timeout)
-        if isinstance(result, bytes):
+        if isinstance(result, bytes):  # the key that could not be incremented
             raise TypeError(f"{core.keyspace.decode(result)!r} should be a counter, but has another value: delete it")
         return result if isinstance(result, int) else None
 
@@ -395,8 +408,8 @@ def _prepared(operation: cmd.Transact) -> Prepared:
 
 
 def announce(d: ReplicatedDict[str, Any], key: str, value: Any, wait: bool) -> None:
-    """Show a value to the watches of a key, and keep nothing: the key is stored and removed in one revision. Without
-    `wait`, the call never blocks, and the value is dropped if the cluster can't take it."""
+    """Send a value to the watches of a key without keeping it: the key is stored and removed in one revision. Without
+    `wait`, the call never blocks, and the value is dropped if too many writes are queued or the write fails."""
     core = d._core
     encoded = core.keyspace.encode(key)
     prepared = _prepared(cmd.Transact([], [cmd.Put(encoded, core.codec.encode(value, key)), cmd.Delete(encoded)]))
@@ -420,8 +433,8 @@ def delete_later(d: ReplicatedDict[str, Any], keys: Iterable[str]) -> None:
 
 
 class NewValues:
-    """A watch that never blocks, so that one thread can wait for many. It has the values that are stored under a key
-    or a prefix after `d.revision`. Any thread may call `wake`, which must not block."""
+    """A watch that never blocks, so that one thread can wait for many. It returns the values that are stored under a
+    key or a prefix from now on. `wake` is called, from any thread, when there may be one, and must not block."""
 
     def __init__(
         self, d: ReplicatedDict[str, Any], key: str, wake: Callable[[], object], is_prefix: bool = False

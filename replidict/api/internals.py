@@ -1,4 +1,4 @@
-"""What the command, `replidict.http` and `replidict.testing` need from a dict beyond its public methods."""
+"""Internal features of a dict that the `replidict` command, `replidict.http` and `replidict.testing` need."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ def without_type(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
 
 
 def for_serving(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
-    """Return a dict with the same keys as `d`, whose values are only fit for `to_json` (see `decode_untrusted`)."""
+    """Return a view of `d` for the HTTP server. Its values are decoded by `decode_untrusted`, and must only be passed
+    to `to_json`."""
     core = core_of(d)
     return SubDict(core.view(core.keyspace, core.codec.for_serving()))
 
@@ -110,8 +111,8 @@ def let_attach(d: ReplicatedDict[Any, Any]) -> None:
 
 
 def open_provisionally(path: Path, options: Options, timeout: float) -> ReplicatedDict[Any, Any]:
-    """Like `ReplicatedDict(path, share=True, copy=False)`, but accept whatever settings a running node has. A node that
-    this starts gives way to the next program that opens the dict."""
+    """Like `ReplicatedDict(path, share=True, copy=False)`, but accept whatever settings a running node has. If this
+    call starts a node, the next program that opens the dict replaces it with one that has the program's settings."""
     settings = NodeSettings(
         address=NO_NETWORK,
         listen=None,
@@ -127,9 +128,10 @@ def open_provisionally(path: Path, options: Options, timeout: float) -> Replicat
         provisional=True,
     )
     d: ReplicatedDict[Any, Any] = ReplicatedDict.__new__(ReplicatedDict)
-    unheld = replace(options, max_feature_level=None)  # this process must not hold the level of a program's node
-    runner = AttachedRunner(path, settings, DEFAULT_CODEC, unheld, timeout, prefixes=())
-    d._use(DictCore.owning(runner, DEFAULT_CODEC, unheld, timeout))
+    # This process must not keep the cluster of another program at a low feature level.
+    uncapped = replace(options, max_feature_level=None)
+    runner = AttachedRunner(path, settings, DEFAULT_CODEC, uncapped, timeout, prefixes=())
+    d._use(DictCore.owning(runner, DEFAULT_CODEC, uncapped, timeout))
     return d
 
 
@@ -157,4 +159,4 @@ def schedules_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: 
     under = records_of(core.keyspace.full_prefix(prefix))
     rows = core.keyspace.ask(Pairs(pack_text(under), limit=limit), seconds).rows
     found = {core.keyspace.whole.decode(row.key): decode_record(row.value, core.codec.codec) for row in rows}
-    return [described(key.removeprefix(under), record) for key in sorted(found) if (record := found[key]) is not None]
+    return [described(key.removeprefix(under), found[key]) for key in sorted(found) if found[key] is not None]

@@ -121,15 +121,16 @@ class Leadership(Unpicklable):
             self._copy.locks.abandon_work(held._request)
 
     def _await_end(self) -> bool:
-        """Wait for the thread. After Ctrl-C, give up if there is no leader, because `work` may be waiting for one."""
+        """Wait for the thread, and return whether it has ended. After Ctrl-C, stop waiting once the cluster has had no
+        leader for `ELECTION_TIME`, because `work` may be blocked on a write."""
         if not self._is_interrupted:
             return self._ended.wait(self._timeout)
         began = clock()
-        led_at = began
+        leader_seen_at = began
         while not self._ended.wait(LEADER_POLL):
             if self._copy.has_leader:
-                led_at = clock()
-            if clock() >= min(began + self._timeout, led_at + ELECTION_TIME):
+                leader_seen_at = clock()
+            if clock() >= min(began + self._timeout, leader_seen_at + ELECTION_TIME):
                 return False
         return True
 
@@ -141,6 +142,7 @@ class Leadership(Unpicklable):
             self._ended.set()
 
     def _campaign(self) -> None:
+        """Acquire the lock and run the work, repeatedly, until the work finishes or this candidate is stopped."""
         pause = 0.0
         while not self._stopping.is_set:
             try:
@@ -150,7 +152,9 @@ class Leadership(Unpicklable):
             except ReplidictError as error:
                 if self._copy.failure is None:
                     self.error = error
-                    logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
+                    logger.exception(
+                        "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
+                    )
                 return
             if held is None:
                 return
@@ -175,7 +179,7 @@ class Leadership(Unpicklable):
         except BaseException as error:  # such as the `CancelledError` of `asyncio.run`
             self.error = failure_of(error)
             outcome = WorkResult.FAILED
-            logger.exception("the work of the leader of %r failed", self._spec.name)
+            logger.exception("the function of run_as_leader(%r) failed", self._spec.name)
         finally:
             self._held = None
             if held.lost.is_set():
@@ -196,11 +200,11 @@ class Leadership(Unpicklable):
             self._stopping.set()
             self.error = failure_of(error)
             logger.error(
-                "this candidate for the leadership of %r has ended, because its work called sys.exit(%r). That ends "
+                "run_as_leader(%r) has stopped, because its function called sys.exit(%r). That ends "
                 "only its thread, not the program. Return to stop leading, or raise an error to be run again",
                 self._spec.name, error.code,
             )  # fmt: skip
 
     def __repr__(self) -> str:
-        state = "leads" if self.is_leader else "over" if self._ended.is_set else "stands"
+        state = "leader" if self.is_leader else "stopped" if self._ended.is_set else "candidate"
         return f"<{type(self).__name__} {self._spec.name!r}, {state}>"

@@ -1,9 +1,9 @@
-"""`Listener`: calls a function for each change. It reads a watch that begins with a snapshot, and resyncs.
+"""`Listener`: calls a function for each change. It is built on a watch with `snapshot=True` and `resync=True`.
 
 Rules:
 
 1. A listener remembers the last event of each key that exists. It reports a snapshot as the differences from those.
-2. Values stay encoded until they are reported, so one that can't be decoded holds up no other.
+2. Values stay encoded until they are reported, so one that can't be decoded doesn't block the others.
 3. The first snapshot is reported only if the program has asked for it, or if it arrives after `on_change` has returned.
 """
 
@@ -51,7 +51,8 @@ class BaseListener(Unpicklable):
         return self._watch._reader.cursor.closed or self._copy.failure is not None
 
     def _first_events(self, first: Change[Any, Any] | None) -> Iterator[Event[Any, Any]]:
-        """Return the events to report of the first snapshot, which is None if it has not arrived yet (rule 3)."""
+        """Return the events to report for the first snapshot. Unless the program has asked for them, they are only
+        remembered. `first` is None if the snapshot has not arrived yet."""
         if first is not None:
             if self._watch._reader.shows_snapshots:
                 return self._events(first)
@@ -69,7 +70,7 @@ class BaseListener(Unpicklable):
             yield event._replace(previous=None if last is None else last.value)
 
     def _differences(self, snapshot: Change[Any, Any]) -> list[Event[Any, Any]]:
-        """Return an event for each key that is not as it was last reported (rule 1)."""
+        """Return an event for each key that differs between a snapshot and what was last reported."""
         written = [event for event in snapshot.events if not self._is_known(event)]
         written.sort(key=attrgetter("revision"))
         present = {event.key for event in snapshot.events}
@@ -85,7 +86,7 @@ class BaseListener(Unpicklable):
         value = None if event.value is None else self._decode(event.key, event.value)
         previous = None
         if event.previous is not None:
-            with suppress(DecodingError):  # the program must hear that such a value has been repaired
+            with suppress(DecodingError):  # still report the write that repairs an undecodable value
                 previous = self._decode(event.key, event.previous)
         return self._callback(event._replace(value=value, previous=previous))
 

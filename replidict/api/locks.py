@@ -39,8 +39,6 @@ from replidict.status import LockInfo
 logger = Logger(__name__)
 
 # -- held lock --------------------------------------------------------------------------------------------------------
-#
-# `Held`, a lock that this process holds, and the functions that release it.
 
 
 class Held(Unpicklable):
@@ -132,7 +130,8 @@ class HeldPermits:
         """Return the permit that `owner` acquired most recently. If `owner` has none, fall back to the most recent
         permit of any owner. Returns None if there are no permits."""
         found = list(self._by_token.values())
-        return next((held for who, held in reversed(found) if who == owner), found[-1][1] if found else None)
+        newest = found[-1][1] if found else None
+        return next((held for who, held in reversed(found) if who == owner), newest)
 
     def take(self, owner: int, n: int = 1) -> list[Held]:
         """Remove and return `n` permits, choosing each one as `last` does. If there are fewer than `n`, remove none and
@@ -228,7 +227,7 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
         return
     if was_held is not True and not any(each.result is True for each in request.releases):
         loss = waiter.copy.leases.recent_loss()
-        raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held{loss}")
+        raise LockLost(f"the lock {held.name!r} was lost: the cluster had already released it{loss}")
 
 
 def withdraw(held: Held) -> None:
@@ -237,8 +236,6 @@ def withdraw(held: Held) -> None:
 
 
 # -- lock waiting -----------------------------------------------------------------------------------------------------
-#
-# The functions that request a lock and wait for it.
 
 
 def acquire(
@@ -250,10 +247,12 @@ def acquire(
     warn: bool = False,
     asked: LockRequest | None = None,
 ) -> Steps[Held | None]:
-    """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is
-    False, the request is refused unless it can be granted at once. `core` is kept open while the lock is held. With
-    `warn`, a request that the cluster does not answer is logged, because the caller can't tell that from a refusal.
-    `asked` is a request that the caller has already made, with `later=True`.
+    """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit).
+
+    - `core` is kept open while the lock is held.
+    - If `wait` is False, the request is refused unless it can be granted at once.
+    - With `warn`, a request that the cluster doesn't answer is logged. To the caller, it looks like a refusal.
+    - `asked` is a request that the caller has already queued, with `later=True`. It is used instead of a new one.
 
     Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
     error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
@@ -275,11 +274,13 @@ def acquire(
                 copy.proposals.flush()
             asked = None
             while (state := request.state) is ASKED or state is WAITING:
-                if not (yield None if deadline is None else max(deadline - copy.clock(), 0.0)):
+                left = None if deadline is None else max(deadline - copy.clock(), 0.0)
+                is_woken = yield left
+                if not is_woken:
                     break
             if state is HELD:
                 return Held(copy, request, core)
-            if state is not OVER:
+            if state is not OVER:  # refused, or timed out
                 copy.locks.withdraw(request)
                 if warn and state is ASKED and seconds is not None:
                     _log_unanswered(copy, spec.name, seconds, wait)
@@ -293,7 +294,8 @@ def acquire(
 
 
 def _log_unanswered(copy: DictCopy, name: str, seconds: float, wait: bool) -> None:
-    """Log that `acquire` returns False without knowing whether the lock is held, unless its timeout was just short."""
+    """Log that `acquire` returns False without knowing whether the lock is held. Nothing is logged if there is a leader
+    and the caller's timeout was too short for any answer."""
     if not wait or seconds >= ANSWER_TIME or copy.status().leader is None:
         logger.warning(
             "the lock %r was not acquired, although it may be free: there was no answer within %s s, because %s",
@@ -307,7 +309,8 @@ def current_holders(waiter: Waiter, name: str, seconds: float) -> Steps[tuple[Lo
     """Return who holds a lock once the requests that this process has withdrawn are gone. Raises `NotCommitted` or
     `OutcomeUnknown` if no majority answers within `seconds`."""
     yield from waiter.write(NOTHING, seconds)  # a write, unlike a read, is applied after the withdrawals
-    return infos_of((yield from before_write(waiter, Holders(name), seconds)).holders, waiter.copy.cluster_clock.now())
+    answer = yield from before_write(waiter, Holders(name), seconds)
+    return infos_of(answer.holders, waiter.copy.cluster_clock.now())
 
 
 def check_flag(value: object, name: str) -> None:
@@ -341,15 +344,19 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
 
 
 def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acquire") -> Steps[LockTimeout]:
-    """Return the error for a `with` block whose lock was not acquired in time. `method` can be given more time."""
+    """Return the error for a `with` block whose lock was not acquired in time. It names up to three holders, and
+    suggests a longer timeout for `method`."""
     copy = waiter.copy
     tickets = []
     with suppress(ReplidictError):
         if copy.status().leader is not None:  # otherwise, this information may be outdated
             holders = (yield from asking(waiter, Holders(name), min(seconds, ANSWER_TIME))).holders
             tickets = [ticket for _, ticket, _ in holders[:3]]
-    mine = copy.locks.holder
-    held = "; ".join(f"{t.holder}{' (this process)' * (t.holder == mine)} {t.info}".strip() for t in tickets)
+    holder_texts = []
+    for ticket in tickets:
+        note = " (this process)" if ticket.holder == copy.locks.holder else ""
+        holder_texts.append(f"{ticket.holder}{note} {ticket.info}".strip())
+    held = "; ".join(holder_texts)
     if held:
         why = f"it is held by {held}. Try again, or wait longer with {method}(timeout=...)"
     else:
@@ -358,8 +365,6 @@ def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acqui
 
 
 # -- lock -------------------------------------------------------------------------------------------------------------
-#
-# `Lock` and `Semaphore`: like the classes in `threading`, but for the whole cluster.
 
 
 class BaseLock(Unpicklable):
@@ -415,6 +420,7 @@ class BaseLock(Unpicklable):
         return held
 
     def _release(self, waiter: Waiter, n: int) -> Steps[None]:
+        """Release `n` permits. If one of them was lost, release the others before raising `LockLost`."""
         permits = self._permits.take(self._owner(), n)
         if not permits:
             raise not_held(self.name, self._permits, n)
@@ -561,8 +567,6 @@ class Semaphore(BlockingLock):
 
 
 # -- lock arguments ---------------------------------------------------------------------------------------------------
-#
-# Validation of the arguments of `lock` and `semaphore`.
 
 
 def lock_spec(name: str, ttl: Seconds, shared: bool, info: str) -> LockSpec:

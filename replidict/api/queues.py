@@ -102,13 +102,18 @@ class JobInfo(NamedTuple, Generic[V]):
 
 # -- jobs -------------------------------------------------------------------------------------------------------------
 
-WORDS = {FINISHED: "finished", GIVEN_BACK: "given back", FAILED: "marked as failed", LOST: "lost to another worker"}
+ENDING_WORDS = {
+    FINISHED: "finished",
+    GIVEN_BACK: "given back",
+    FAILED: "marked as failed",
+    LOST: "lost to another worker",
+}
 
 NOTHING_CHANGED = "Nothing was changed"
 NOT_COMMITTED = "the transaction that was to finish the job did not commit"
 
 
-def rest_of(delay: Seconds) -> int:
+def delay_ms_of(delay: Seconds) -> int:
     """Return the delay of a job in milliseconds. Raises `ValueError` if it is invalid."""
     return milliseconds(seconds_of(delay, "delay")) if delay else 0
 
@@ -134,7 +139,8 @@ class BaseJob(Unpicklable, Generic[V]):
         self._unrelated = sys.exception()
         """The exception that the program was already handling when it took the job."""
         self._unexplained = False
-        """Whether `give_back` has ended the attempt without an error, which the `with` block may still raise."""
+        """Whether `give_back` was called without an error to record. If the `with` block raises one later, that is
+        recorded."""
         try:
             self._value: V = self._decode()
         except BaseException as error:
@@ -145,10 +151,11 @@ class BaseJob(Unpicklable, Generic[V]):
             raise
 
     def _decode(self) -> V:
+        """Decode the job's value. A `DecodingError` is reworded to say what happens to the job."""
         try:
             return self._core.codec.decode(self._job.key, self._job.item.value)  # type: ignore[no-any-return]
         except DecodingError as error:
-            # The usual advice is for a read, which changes nothing.
+            # Cut off the end of the message, which says that nothing was changed: that holds only for a read.
             why = str(error).rpartition(NOTHING_CHANGED)[0] or f"{error}. "
             error.args = (
                 f"{why}Job {self.number} was given back, and this counts as an attempt unless a worker that hasn't "
@@ -185,6 +192,7 @@ class BaseJob(Unpicklable, Generic[V]):
         return not self._request.finishing or self._core.copy.has_job(self._request.number)
 
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
+        """Make the transaction `t` remove this job when it commits."""
         state = state_of(t, self._core.copy, "done(t)")
         self._check()
         self._before_done()
@@ -196,7 +204,7 @@ class BaseJob(Unpicklable, Generic[V]):
         state.afterwards.append(self._note_outcome)
 
     def _note_outcome(self) -> None:
-        """Called when the transaction that was passed to `done` ends."""
+        """Called when the transaction that was passed to `done` ends. If it failed, remember why."""
         if (error := self._handled()) is not None:
             self._not_committed = f"{NOT_COMMITTED}: {error_text(error, self._unrelated)}"
 
@@ -210,15 +218,15 @@ class BaseJob(Unpicklable, Generic[V]):
         return 0 < self._request.spec.max_attempts <= self.attempts
 
     def _note_failure(self, reason: str | BaseException) -> None:
-        """Have the job given back with the queue's backoff, and with the reason."""
+        """Record why this attempt failed, and the delay from `backoff`. Both are sent when the job is given back."""
         spec = self._request.spec
         text = error_text(reason, self._unrelated)
         self._request.plan(Ending(GIVEN_BACK, text))
         if spec.backoff is None or self._is_last_attempt:
             return
         try:
-            rest_ms = rest_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
-            self._request.plan(Ending(GIVEN_BACK, text, rest_ms))
+            delay_ms = delay_ms_of(seconds_of(spec.backoff(self.attempts), f"backoff({self.attempts})"))
+            self._request.plan(Ending(GIVEN_BACK, text, delay_ms))
         except BaseException as error:
             if not isinstance(error, Exception) or from_signal(error):
                 withdraw(self._held)
@@ -226,17 +234,20 @@ class BaseJob(Unpicklable, Generic[V]):
             logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)
 
     def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
-        """Give the job back after its `with` block has raised an error. Waits for the cluster, so that the caller's
-        next read shows the job's new state, unless the caller is being interrupted or has just waited in vain."""
+        """Give the job back after its `with` block has raised an error.
+
+        This waits for the cluster, so that the caller's next read shows the job's new state. It doesn't wait if the
+        caller is being interrupted, or if the error shows that a write has just timed out.
+        """
         try:
-            has_waited = isinstance(error, NotCommitted | OutcomeUnknown) and not isinstance(error, DictFull)
-            if self._open and isinstance(error, Exception) and not has_waited:
+            has_timed_out = isinstance(error, NotCommitted | OutcomeUnknown) and not isinstance(error, DictFull)
+            if self._open and isinstance(error, Exception) and not has_timed_out:
                 self._note_failure(error)
                 self._request.note_ended(GIVEN_BACK)
                 with suppress(ReplidictError):  # the block's own error is the one to raise
                     yield from release(waiter, self._held, self._core.timeout)
             elif self._unexplained and isinstance(error, Exception):
-                yield from self._explain(waiter, error, wait=not has_waited)
+                yield from self._explain(waiter, error, wait=not has_timed_out)
         finally:
             self._leave(error)
 
@@ -288,7 +299,7 @@ class BaseJob(Unpicklable, Generic[V]):
             self._core.copy.locks.call_when_lost(self._request, lost.finish)
             return self.lost.is_set() or (yield from lost.wait(seconds))
         finally:
-            with suppress(ValueError):  # it has been called
+            with suppress(ValueError):  # the callback was removed when it was called
                 self._request.on_lost.remove(lost.finish)
 
     def _finish(self, waiter: Waiter) -> Steps[None]:
@@ -296,12 +307,12 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
         """`error` is the exception that the caller of `give_back` is handling."""
-        rest_ms = rest_of(delay)
+        delay_ms = delay_ms_of(delay)
         was_open = self._open
         text = NO_REASON if count and self._is_last_attempt else None
         if error is not None and (count or isinstance(error, Exception)):  # a shutdown is not the job's error
             text = error_text(error, self._unrelated)
-        yield from self._end(waiter, Ending(GIVEN_BACK, text, rest_ms, bool(count)))
+        yield from self._end(waiter, Ending(GIVEN_BACK, text, delay_ms, bool(count)))
         if was_open:
             self._unexplained = bool(count) and error is None
 
@@ -322,7 +333,7 @@ class BaseJob(Unpicklable, Generic[V]):
             self._check_ended(how)
             return
         self._check()
-        sent = request.sent
+        sent = request.sent  # how an earlier call tried to end the job, if one did
         operation = request.ending(ending)
         request.note_sent(how)
         try:
@@ -333,7 +344,7 @@ class BaseJob(Unpicklable, Generic[V]):
         except NotCommitted:
             request.note_not_committed(sent)
             raise
-        if isinstance(result, bool):
+        if isinstance(result, bool):  # the write was applied, so this worker still had the job
             request.note_ended(how)
         elif sent and copy.is_lease_open(request.lease.id) and not self._taken_away:
             request.note_ended(sent)  # an earlier command with an unknown outcome was applied after all
@@ -348,14 +359,15 @@ class BaseJob(Unpicklable, Generic[V]):
         return self._core.copy.why_taken_away(self._request.number)
 
     def _check_ended(self, how: Attempt) -> None:
+        """Raise `LeaseLost` unless the attempt has ended in the way that the caller asked for."""
         state = self._request.attempt
         if state in (RUNNING, LOST) and (why := self._taken_away):
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {why}") from None
         ended = (self._request.sent or LOST) if state is RUNNING else state
         if ended != how:
             loss = self._core.copy.leases.recent_loss() if ended == LOST else ""
-            was = WORDS[ended]
-            wanted = WORDS[how]
+            was = ENDING_WORDS[ended]
+            wanted = ENDING_WORDS[how]
             raise LeaseLost(f"job {self.number} was {was} before, and can't be {wanted} now{loss}") from None
 
     def __repr__(self) -> str:
@@ -554,7 +566,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         if limit is not None:
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
         check_state(state)
-        state = None if state is None else STATES[STATES.index(state)]  # a subclass can't be sent
+        state = None if state is None else STATES[STATES.index(state)]  # a subclass of str can't be encoded
         found = []
         for row in self._core.keyspace.ask(Jobs(self._prefix, state, after, limit)).rows:
             job = row.job
@@ -566,11 +578,11 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _putting(self, value: V, priority: int, delay: Seconds, unique: str | None) -> cmd.PutJob:
         """Validate the arguments of `put`, and return its operation."""
         check_priority(priority)
-        rest_ms = rest_of(delay)
+        delay_ms = delay_ms_of(delay)
         data = self._core.codec.encode(value)
         if unique is None:
-            return cmd.PutJob(self._prefix, data, int(priority), rest_ms)
-        return cmd.PutUniqueJob(self._prefix, data, int(priority), rest_ms, text_of(unique, "unique", 1))
+            return cmd.PutJob(self._prefix, data, int(priority), delay_ms)
+        return cmd.PutUniqueJob(self._prefix, data, int(priority), delay_ms, text_of(unique, "unique", 1))
 
     def _put(
         self, waiter: Waiter, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
@@ -611,9 +623,11 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _take(
         self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
     ) -> Steps[Held]:
+        """Wait for a job, with the arguments of `get`. `asked` is a request that a worker has queued in advance."""
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
         if asked is None and self._prefix not in core.copy.known_series:
+            # Create the queue first. Even a call with a very short timeout gets a second for that.
             within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
             yield from adopting(waiter, self._prefix, True, within)
         held = yield from acquire(waiter, core, self._spec, seconds, wait, asked=asked)
@@ -941,9 +955,9 @@ class Queue(BaseQueue[V]):
 def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, JobCounts]:
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
     own = core.keyspace.full_prefix("")
-    counts = sorted(core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout)).job_counts.items())
+    answer = core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout))
     core.keyspace.warn_if_unreadable(own)
-    return {prefix: JobCounts(*each) for prefix, each in counts if prefix}
+    return {prefix: JobCounts(*each) for prefix, each in sorted(answer.job_counts.items()) if prefix}
 
 
 def wait_arguments(block: bool, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:

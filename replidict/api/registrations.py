@@ -9,7 +9,7 @@ Rules:
 3. A write whose outcome is unknown is repeated at once. If the cluster refuses a write, the previous value is restored
    in this object. If the key is missing then, it is written again after the next renewal of the lease.
 4. The key is checked after each renewal. If somebody else has taken it over, and it has vanished since, it is added
-   again. If it was simply deleted, it stays deleted until the next update or outage. The watch history tells what has
+   again. If it was simply deleted, it stays deleted until the next update or outage. The watch history shows what has
    happened between two checks. If it doesn't reach back that far, the key is added again.
 """
 
@@ -50,7 +50,7 @@ from replidict.runtime.threads import in_node_thread
 logger = Logger(__name__)
 
 USER = 1
-"""The number under which a registration uses its lease."""
+"""The key of the registration's callback among the users of its lease. The lease has no other user."""
 
 
 class _Update(Pending):
@@ -98,6 +98,7 @@ class _Keeper:
             if self._unpin is None:
                 self._unpin = self._copy.pin(self._keyspace.encode(self._key))
             self._latest = put
+            # Drop the callers that have timed out, except those of the write in flight, which are counted by position.
             first = self._served if self._writing else 0
             self._updates[first:] = [*(each for each in self._updates[first:] if not each.abandoned), update]
             self._advance()
@@ -140,9 +141,9 @@ class _Keeper:
                 raise LeaseLost(f"the registration of {self._name} is closed")
             if self._writing or self._latest is None:
                 return
-            if lease is None or lease.why:
+            if lease is None or lease.why:  # `why` is set once the lease has ended
                 self._ask()
-            elif not self._copy.leases.remaining(lease):
+            elif not self._copy.leases.remaining(lease):  # it has not been granted or renewed yet
                 return
             elif self._updates or self._stored_with is not lease:
                 self._write(self._latest, lease)
@@ -152,7 +153,8 @@ class _Keeper:
             self._finish(error)
 
     def _has_vanished_after_takeover(self, lease: HeldLease) -> bool:
-        """Check the key (rule 4)."""
+        """Whether somebody else had overwritten the key, and it has since disappeared. It must then be added again. A
+        key that was simply deleted stays deleted."""
         if self._exists():
             revision = self._copy.revision
             self._is_taken_over = not self._copy.lease_has_keys(lease.id)
@@ -164,16 +166,21 @@ class _Keeper:
         return self._is_taken_over
 
     def _may_have_been_set(self, since: int) -> bool:
+        """Whether the key was set after the revision `since`. Also True if the watch history is too short to know."""
         interest = Interest(key=frozenset([canonical_key(self._keyspace.encode(self._key))]))
         try:
             with closing(Cursor(self._copy.history, interest, lambda: None, since)) as cursor:
-                while (found := cursor.read()) and all(change.value is None for change in found.changes):
+                while (found := cursor.read()) is not None:
+                    if any(change.value is not None for change in found.changes):
+                        return True
                     cursor.passed(found)
-                return found is not None
+                return False
         except HistoryLost:
             return True
 
     def _ask(self) -> None:
+        """Request a new lease. `_advance` runs again when it is granted, renewed or lost."""
+
         def answered() -> None:
             if isinstance(write.error, NotCommitted):  # after any other error, `lost` is called
                 self._refused(write.error, len(self._updates))
@@ -193,6 +200,7 @@ class _Keeper:
             self.close(self._advance_soon)
 
     def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
+        """Submit a write of the key, on behalf of the callers that are waiting now."""
         served = len(self._updates)
         self._served = served
 
@@ -201,9 +209,10 @@ class _Keeper:
             try:
                 result = result_of(write)
             except LeaseLost:
-                self._copy.leases.expire(lease, "according to the log, it has ended")
+                self._copy.leases.expire(lease, "the cluster has ended it")
             except ReplidictError as error:
-                if isinstance(error, StorageError) or not isinstance(error, OutcomeUnknown):
+                will_repeat = isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError)
+                if not will_repeat:
                     self._refused(error, served)
                     return
             else:
@@ -225,7 +234,8 @@ class _Keeper:
             raise
 
     def _refused(self, error: ReplidictError, served: int) -> None:
-        """Handle a write that was refused (rule 3). It was made for the first `served` callers."""
+        """Pass the error of a refused write to the first `served` callers, for whom it was made. Unless a newer value
+        is waiting, go back to the value that was last stored."""
         has_newer_value = len(self._updates) > served
         if not served and self._copy.failure is None:
             logger.warning("the registration of %s can't be written again yet: %s", self._name, error)

@@ -118,10 +118,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     leaves a key out, reading it takes a round trip to the node, and raises `ReadTimeout` if no node answers.
 
     The constructor returns once the files are open and the node listens at its address. With `join`, it also waits
-    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one, and
-    the first reads wait for a few seconds (see `wait_ready`). With
-    `discover`, a new node founds or joins a cluster in the background. Until then, it behaves like a node without a
-    leader, and `Status.waiting_for` says what it is waiting for.
+    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one, and the
+    first reads wait for a few seconds (see `wait_ready`). With `discover`, a new node creates or joins a cluster in the
+    background. Until then, it behaves like a node without a leader, and `Status.waiting_for` says what it is waiting
+    for.
 
     The object is thread-safe, and may also be used in signal handlers and finalizers. In the node's own thread, where
     codecs and finalizers may run, a call that would have to wait for the node raises an error instead. With
@@ -133,18 +133,19 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     Args:
         path: The node's own directory, which is created if it does not exist. The list of members is stored there, too.
-            `peers` and `join` can correct it, and `address` with them, until the node's first election.
+            Until the node's first election, you can correct that list by opening the directory with other values of
+            `peers`, `join` and `address`.
         address: "host:port" at which the peers reach this node, or None for a single node without a network.
             With `discover`, it may differ from the last time that the directory was opened.
         listen: "host:port" at which this node listens, if it differs from `address`. Use "0.0.0.0:7001", for example,
             in a container that can't bind the address that its peers use.
-        peers: The addresses of the founding members. This node's own address may be included.
+        peers: The addresses of the cluster's first members. This node's own address may be included.
         join: The address of a member of a running cluster, which this new node joins as a learner.
         discover: Where to find the other nodes, instead of `peers` and `join`: "host:port", a list of such addresses,
             or a function that returns a list. A name stands for all its IP addresses. It is asked again every few
             seconds, and must also list machines that are stopped. A new node joins the cluster that it finds, or
-            founds one when every address has answered that it has none. The cluster replaces lost voters by itself.
-        voter_count: With `discover`, how many members vote, and how many nodes it takes to found the cluster. The
+            creates one when every address has answered that it has none. The cluster replaces lost voters by itself.
+        voter_count: With `discover`, how many members vote, and how many nodes it takes to create the cluster. The
             default is 3. The other members are standbys.
         zone: The name of this node's failure domain, such as an availability zone or a rack. With `discover`, the votes
             are spread over the zones.
@@ -212,33 +213,34 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_kinds(options, codec, tls, share)
         warn_of_address(path, address)
         founders = founders_of(address, peers)
-        listed = discover_of(discover, address, bool(peers) or join is not None)
-        source = discover if callable(discover) else None
-        member = member_to_join(join, address, founders, voter, listed is not None)
+        discover_addresses = discover_of(discover, address, bool(peers) or join is not None)
+        discover_function = discover if callable(discover) else None
+        uses_discover = discover_addresses is not None
+        join_address = member_to_join(join, address, founders, voter, uses_discover)
         seconds = seconds_of(timeout, "timeout")
         secrets = secrets_of(secret)
         settings = NodeSettings(
-            NO_NETWORK if address is None else member_of(address),
-            listening_at(listen, address),
-            founders,
-            member,
-            voter,
-            seconds,
-            None if tls is None else asdict(tls),
-            secrets[0] if secrets else None,
-            insecure,
-            options,
-            codec is not DEFAULT_CODEC,
+            address=NO_NETWORK if address is None else member_of(address),
+            listen=listening_at(listen, address),
+            founders=founders,
+            join=join_address,
+            voter=voter,
+            timeout=seconds,
+            tls=None if tls is None else asdict(tls),
+            secret=secrets[0] if secrets else None,
+            insecure=insecure,
+            options=options,
+            own_codec=codec is not DEFAULT_CODEC,
             leader_priority=number_of(
                 leader_priority, "leader_priority", "a whole number from 0 to 2**62 - 1", below=2**62
             ),
-            discover=listed,
-            voter_count=voter_count_of(voter_count, listed is not None),
+            discover=discover_addresses,
+            voter_count=voter_count_of(voter_count, uses_discover),
             zone=zone_of(zone),
             other_secrets=secrets[1:],
             archive=None if archive is None else upload_location(archive, path),
         )
-        open_here = opener(settings, codec, source)
+        open_here = opener(settings, codec, discover_function)
         prefixes = prefixes_to_copy(copy)
         if prefixes is not None and not share:
             raise ValueError(
@@ -248,14 +250,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         runner: Runner | None = None
         try:
             if share:
-                runner = AttachedRunner(path, settings, codec, options, seconds, source, prefixes)
+                runner = AttachedRunner(path, settings, codec, options, seconds, discover_function, prefixes)
             else:
                 runner = open_here(self._locked(path))
             self._use(DictCore.owning(runner, codec, options, seconds))
         except BaseException:
             if runner is not None:
                 runner.close()
-            reraise_signal()  # it may have been taken for an error of the disk
+            reraise_signal()  # a signal handler's exception may have been wrapped in a `StorageError`
             raise
 
     @classmethod
@@ -330,8 +332,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         delays no write: its node queues about 1 MiB for it, and disconnects it after 30 seconds of silence. If it has
         been away for longer than the log is kept, it downloads the dict again, and its watches raise `HistoryLost`.
 
-        A process with a token can't tell a cluster that was wiped and founded again from a stranger. It logs that and
-        keeps trying, so restart it with a new token.
+        A process with a token can't tell a cluster that was wiped and created again from an unrelated one. It logs that
+        and keeps trying, so restart it with a new token.
 
         Args:
             addresses: The addresses of one or more members, as a list or as "host:port,host:port". A name may stand
@@ -349,7 +351,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             options: Limits for this process's writes and its history of changes. The nodes have their own options.
 
         Returns:
-            The dict. If the cluster is later restored, recovered, rolled back, or wiped and founded again, the dict
+            The dict. If the cluster is later restored, recovered, rolled back, or wiped and created again, the dict
             stops, and its methods raise `StorageError`.
 
         Raises:
@@ -377,17 +379,20 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return d
 
     def _use(self, core: DictCore[K, V]) -> None:
+        """Initialize this object from a core. Every way of creating a dict calls this."""
         self._core = core
         self._runner = core.runner
         self._is_partial = core.copy.prefixes is not None
-        # Plain reads are so fast that each attribute lookup counts.
+        # Keep what plain reads need in attributes: they are so fast that each lookup counts.
         self._map = core.keyspace.map
         self._decode = core.codec.decode
         self._warned = core.keyspace.warned
+        # `needs_key` always raises, which sends the first reads to `_decode_slowly`.
         self._decode_quickly = needs_key if self._warned.reads_to_check > 0 else core.codec.decode_quickly
 
     def _decode_slowly(self, key: K, data: bytes) -> Any:
-        """Decode a value with errors that name the key. The first reads come here to be checked for lost changes."""
+        """Decode a value, with errors that name the key. A dict's first reads are also checked for mistakes like
+        `d[key].append(item)`, which stores nothing. After those, this switches to the fast decoder."""
         value = self._decode(key, data)
         if self._warned.reads_to_check > 0:
             check_read(self._core.keyspace, self._core.codec, key, value)
@@ -509,15 +514,19 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             item = self._map.readable[key] if type(key) is str else self._map.find(key)
         except KeyError:
             item = None
-        if item is None and not (self._is_partial and (item := self._core.keyspace.fetch(key))):
-            raise KeyError(key)
+        if item is None:
+            if self._is_partial:  # the key may be one that this process doesn't copy
+                item = self._core.keyspace.fetch(key)
+            if item is None:
+                raise KeyError(key)
         try:
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
-        except (LookupError, RecursionError):  # `needs_key` raises the first, which must be cheap
+        except (LookupError, RecursionError):  # `needs_key` often raises `LookupError`, so skip the signal check
             pass
         except Exception:  # noqa: BLE001 -- `_decode_slowly` tries again
             reraise_signal()
-        # A subclass expects its own `set`. After an unconfirmed read, `set` makes a stricter check.
+        # If this read is part of `d[key] += 1`, remember its revision, so that `__setitem__` can detect a lost update.
+        # That bypasses `set`, so don't do it if a subclass overrides `set`, or if `set` must check unconfirmed reads.
         if (
             self._warned.reads_to_check > 0
             and type(self).set is ReplicatedDict.set
@@ -589,11 +598,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 return default if row is None else self._decode_slowly(key, row.value)
             self._catch_up(linearizable, max_staleness, timeout)
         item = self._map.readable.get(key) if type(key) is str else self._map.find(key)
-        if item is None and not (self._is_partial and (item := self._core.keyspace.fetch(key))):
-            return default
+        if item is None:
+            if self._is_partial:  # the key may be one that this process doesn't copy
+                item = self._core.keyspace.fetch(key)
+            if item is None:
+                return default
         try:
             return self._decode_quickly(item.value)
-        except (LookupError, RecursionError):  # `needs_key` raises the first, which must be cheap
+        except (LookupError, RecursionError):  # `needs_key` often raises `LookupError`, so skip the signal check
             pass
         except Exception:  # noqa: BLE001 -- `_decode_slowly` tries again
             reraise_signal()
@@ -774,7 +786,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         decode = self._decode
         warn_of_pattern(keyspace, ..., prefix)
         if not versioned:
-            pairs = page_without_records(codec, lambda most: keyspace.pairs(prefix, after, most, reverse)[1], limit)
+            pairs = page_without_records(codec, lambda n: keyspace.pairs(prefix, after, n, reverse)[1], limit)
             return [(key, decode(key, item.value)) for key, item in pairs]
         copy = self._core.copy
         page = page_without_records(codec, lambda n: keyspace.pairs_with_deadlines(prefix, after, n, reverse), limit)
@@ -783,7 +795,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __contains__(self, key: object) -> bool:
         """Return whether this node's copy has the key."""
-        if key in self._map.readable if type(key) is str else self._map.find(key) is not None:
+        is_in_copy = key in self._map.readable if type(key) is str else self._map.find(key) is not None
+        if is_in_copy:
             return True
         return self._is_partial and self._core.keyspace.fetch(key) is not None
 
@@ -874,14 +887,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             2
         """
         core = self._core
-        modifiers = PLAIN
-        seconds = self._core.timeout
-        if not (
-            ttl is None and lease is None and fence is None and timeout is None and keep_ttl is False
-        ):  # most calls skip this
+        if ttl is None and lease is None and fence is None and timeout is None and keep_ttl is False:
+            modifiers = PLAIN  # most calls have no options to validate
+            seconds = core.timeout
+        else:
             modifiers = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl)
             seconds = core.seconds(timeout)
-        waiter = ThreadWaiter(core.copy)
+        waiter = ThreadWaiter(core.copy)  # this is `core.run`, inlined for speed
         return waiter.run(core.operations.set(waiter, key, value, modifiers, seconds))  # type: ignore[no-any-return]
 
     def submit(
@@ -918,7 +930,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             [1, 2, 3]
         """
         core = self._core
-        if core.codec.keeps_unknown:
+        if core.codec.keeps_unknown:  # the write must first read the stored value, so it can't be queued
             future = Future[int]()
             try:
                 future.set_result(self.set(key, value, ttl=ttl, lease=lease, fence=fence))
@@ -1406,7 +1418,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def __setitem__(self, key: K, value: V) -> None:
         """Store a value, as `set` does. `d[key] += 1` is not atomic; use `increment`."""
         if self._warned.updates and (revision := revision_read(self._warned, sys._getframe().f_back, key)) is not None:
-            if ReplicatedDict.replace(self, key, value, revision=revision):  # a subclass may have its own `replace`
+            # This is the write of `d[key] += 1`. Try it conditionally, to find out if the key has changed since the
+            # read. Don't use `self.replace`, which a subclass may have defined for something else.
+            if ReplicatedDict.replace(self, key, value, revision=revision):
                 return
             warn_of_lost_update(self._core.keyspace, self._core.codec, key)
         self.set(key, value)
@@ -1484,10 +1498,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Args:
             linearizable: Whether the snapshot must include every write that completed on any node before this call.
-            writeback: What becomes of a value that the body changes in place, as in `t[key]["n"] += 1`. With True, a
-                key always gives the same object, which is stored if it has changed, or if its codec or type can't
-                tell. It keeps its ttl and lease. A view with another `type` gets its own one. With False, reads return
-                copies. By default they do too, but a lost change gets a `LostChangeWarning` before the commit.
+            writeback: Whether to store values that the body changes in place, as in `t[key]["n"] += 1`. With True, all
+                reads of a key return the same object, except through a view with another `type`. The object is stored
+                if it has changed, or if its codec or type can't detect changes, and the key keeps its ttl and lease.
+                With False, reads return copies. By default they do too, but a lost change gets a `LostChangeWarning`
+                before the commit.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for the writes at the end of the block, or None for the dict's timeout. With
                 `linearizable`, the call may also wait this long before the block begins.
@@ -1605,6 +1620,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         body.state.finish_body()
                     except Exception:
                         reraise_signal()
+                        # Stale data may have caused the error. If so, `Body` suppresses it, and the loop retries.
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
                         raise
@@ -1617,11 +1633,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         core.run(body.state.commit, tries.seconds(), token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
-                        keys = error.keys
+                        conflicting = error.keys
                 else:
-                    keys = tuple(body.changed)
+                    conflicting = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                waiter.run(tries.again(keys, body))
+                waiter.run(tries.again(conflicting, body))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 
@@ -1638,9 +1654,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         The calls are made in order, in a thread of their own, and may use the dict. An error of the function, or a
         value that can't be decoded, is logged, and the calls go on. If `previous` can't be decoded, it is None.
 
-        A function that falls behind the node's history gets one event for each key that differs from what it was last
-        told, with the kind "delete" for those that are gone. For that, the listener keeps the watched values in memory,
-        even if `copy=` leaves them out.
+        A function that falls behind the node's history gets one event for each key that differs from its last event,
+        with the kind "delete" for those that are gone. For that, the listener keeps the watched values in memory, even
+        if `copy=` leaves them out.
 
         The calls end when the listener or the dict is closed, or the node stops. A forked child gets none.
 
@@ -1649,7 +1665,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             key: The key to listen to; by default all keys.
             prefix: The prefix of the str keys to listen to, or None for all keys.
             snapshot: Begin with a "set" event for each key that exists. `on_change` doesn't wait for those calls.
-                They are made even without this, if the present values can't be had in time.
+                They are made even without `snapshot` if the current values can't be read in time.
 
         Returns:
             A `Listener`, with `close`. It goes on even if you don't keep it.
@@ -2171,9 +2187,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def wait_ready(self, timeout: Seconds | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date.
 
-        The first plain reads wait for this too, but they give up: if there is no leader three seconds or six election
-        timeouts after opening, whichever is longer, or when their own timeout ends. They then log a warning, and use
-        the data that the node has, which may be old or empty. So check the result of this call if the program needs
+        The first plain reads wait for this too, but only until their own timeout ends, or until there is still no
+        leader three seconds or six election timeouts after opening, whichever is longer. They then log a warning, and
+        use the data that the node has, which may be old or empty. So check the result of this call if the program needs
         current data. A new node that is connected to a majority waits three times as long for its first leader.
 
         Until a leader has confirmed that data, `set`, `update`, `delete` and `clear` raise `TransactionConflict` rather
@@ -2722,7 +2738,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         self.close()
 
     def _without_waiting(self) -> ReplicatedDict[K, V]:
-        """Return this dict for the reads of an event loop that are not awaited."""
+        """Return a view of this dict for an event loop: its plain reads raise an error instead of asking the node."""
         return SubDict(self._core.without_waiting()) if self._is_partial else self  # type: ignore[arg-type,return-value]  # its keys are this dict's
 
     def _ipython_key_completions_(self) -> list[K]:
@@ -2731,16 +2747,18 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __repr__(self) -> str:
         runner = self._runner
-        if not self._core.copy.is_readable:
+        copy = self._core.copy
+        prefix = self._core.keyspace.prefix
+        if not copy.is_readable:
             state = "not up to date yet"
-        elif self._core.copy.failure is None and not self._core.copy.copies(self._core.keyspace.prefix):
-            state = f"copy={list(self._core.copy.prefixes or ()) or False}"
-        elif self._core.copy.failure is None:
+        elif copy.failure is not None:
+            state = "closed"
+        elif not copy.copies(prefix):
+            state = f"copy={list(copy.prefixes or ()) or False}"
+        else:
             items = without_records(self._core.codec, self._map.copy())
             state = f"{len(items)} {noun_for(len(items), 'key')}: {contents(items.items(), self._decode)}"
-        else:
-            state = "closed"
-        under = f" {self._core.keyspace.prefix!r} of" if self._core.keyspace.prefix else ""
+        under = f" {prefix!r} of" if prefix else ""
         where = f"{runner.address} in {str(runner.path)!r}"
         if isinstance(runner, ConnectedRunner):
             where = f"connected to {runner.address}"

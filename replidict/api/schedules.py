@@ -73,14 +73,14 @@ class BaseSchedule(Unpicklable):
             self._make = lambda due: data
             self._encode = bytes
         self._identity = id(core.copy), prefix, name
-        self._puts = job, value if callable(value) else data
+        self._definition = job, value if callable(value) else data
 
     def _open_loop(self, waiter: Waiter) -> Steps[None]:
         """Write the record, and warn if the name is already open for another job."""
         other = _opened.get(self._identity)
         if other is None or other.next_run is None:
             _opened[self._identity] = self
-        elif other._puts != self._puts:
+        elif other._definition != self._definition:
             warn_caller(
                 f"{self._loop.label} is already open with another value or other options, and each due time puts the "
                 "job of only one of them. Give each schedule its own name, or close the earlier one first"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Generic, NamedTuple, overload
 
 from typing_extensions import override
@@ -22,7 +22,7 @@ from replidict.local_copy.calls import Prepared
 from replidict.local_copy.reads import QueryRead
 from replidict.local_copy.waiting import ANSWER_TIME, Steps, ThreadWaiter, Waiter
 from replidict.local_copy.watch_history import Interest
-from replidict.messages.effects import Answer
+from replidict.messages.effects import Answer, Row
 from replidict.messages.queries import CountEntries, ReadEntries
 from replidict.options import Seconds
 from replidict.runtime.threads import in_node_thread
@@ -69,7 +69,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         super().__init__(core, wake)
         self.prefix = prefix
         self._items = core.keyspace.whole.map
-        self._seen: Series | None = None  # the numbering as last seen (rule 3)
+        self._seen: Series | None = None  # the stream's counter as last seen, to notice if the stream is destroyed
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
@@ -77,8 +77,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def _begin(self, after: int | None) -> None:
         self._seen = self._series()
-        self.position = self._last() if after is None else after or self._oldest() - 1
-        if after:
+        if after is None:
+            self.position = self._last()
+        elif after == 0:
+            self.position = self._oldest() - 1
+        else:
+            self.position = after
             self._check_if_ahead(after, self._last)
         self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
 
@@ -106,11 +110,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         return found
 
     def _check_reached(self) -> None:
+        """Raise `HistoryLost` if the follower was asked to resume after an entry that the stream never had."""
         if self._reached is not None:
             raise HistoryLost(
-                f"the stream {self.prefix!r} had never had an entry {self.position} when this follower began, and was "
-                f"only at {self._reached}: continue with the number of an entry that was read from it, or with "
-                "follow(after=0)",
+                f"can't follow the stream {self.prefix!r} after entry {self.position}: its last entry was "
+                f"{self._reached} when this follower began. Continue with the number of an entry that was read from "
+                "it, or with follow(after=0)",
                 self._oldest(),
                 self._last(),
             )
@@ -128,10 +133,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
                 pass  # the history has already dropped changes after `newest`: try again
 
     def _check_not_destroyed(self) -> None:
-        """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
+        """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it. Its numbers then start at
+        1 again, and the new entries must not be mistaken for the old stream's."""
         seen = self._seen
         series = self._series()
-        if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
+        is_same_stream = seen and series and series.last >= seen.last and seen.since in (0, series.since)
+        if seen is None or not seen.last or is_same_stream:
             self._seen = series
             return
         raise HistoryLost(
@@ -142,13 +149,14 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         )
 
     def _next(self) -> Entry[V] | None:
+        """Return the entry after `position` and advance, or return None if it has not been appended yet."""
         number = self.position + 1
         key = key_of(self.prefix, number)
         item = self._find(key)
         self._check_not_destroyed()
         if item is None:
             last = self._last()  # slow if the entries were imported and are not a stream yet
-            item = self._find(key)  # rule 1
+            item = self._find(key)  # the entry may have been appended since the first lookup
             if item is None:
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
@@ -183,7 +191,7 @@ class RemoteEntryReader(EntryReader[V]):
     def _begin(self, after: int | None) -> None:
         self.cursor = self._copy.cursor(Interest(prefix=self.prefix), self._wake)
         self.position = after or 0
-        self._is_placed = False
+        self._knows_start = False
         self._page = Answer()
         self._rows = dict[str, Item]()
         self._fetching: QueryRead | None = None
@@ -213,14 +221,17 @@ class RemoteEntryReader(EntryReader[V]):
 
     @override
     def _oldest(self, after: int = 0) -> int:
-        """The page only has entries after the position, so one of these is returned if there is one."""
+        """Like `EntryReader._oldest`, but search only the current page, which has the entries after `position`."""
         numbers = (number_in(self.prefix, key) or 0 for key in self._rows)
         return next((number for number in numbers if number > after), self._last() + 1)
 
     def start_now(self) -> Steps[None]:
-        """Wait for the first page, before the caller gets the follower. One that wants only new entries then begins
-        after the node's newest. Otherwise it would begin at the copy's revision, which is as old as the last ping."""
-        if (fetching := self._fetching) is None or self._is_placed:
+        """Wait for the first page, before `follow` returns.
+
+        A follower that wants only new entries then begins after the node's newest entry. Without this wait, it would
+        begin at the copy's revision, which is only as recent as the node's last ping.
+        """
+        if (fetching := self._fetching) is None or self._knows_start:
             return
         assert isinstance(fetching.query, ReadEntries)
         copy = self._copy
@@ -228,15 +239,15 @@ class RemoteEntryReader(EntryReader[V]):
         deadline = copy.clock() + copy.timeout
         while not (fetching.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
             yield ANSWER_TIME
-        self.place()
+        self._receive_page()
         if is_from_now and self._fetching is None:
             self.position = self._last()
             if len(self._rows) == PAGE:
                 self._fetch()
 
-    def place(self) -> None:
-        """Take the page that has arrived, if any. The first one says where the follower begins. If the query has
-        failed, raise its error. The next call then asks again."""
+    def _receive_page(self) -> None:
+        """Use the page that has arrived, if any. If its query has failed, raise the error. The next call then repeats
+        the query."""
         fetching = self._fetching
         if fetching is None or not fetching.answered:
             return
@@ -246,29 +257,32 @@ class RemoteEntryReader(EntryReader[V]):
             self._fetch(fetching.query.since, linearizable=fetching.linearizable)
             return
         self._has_raised = fetching.error is not None
-        self._page = fetching.take()
+        self._page = fetching.take()  # raises `fetching.error`
         self._fetching = None
-        self._rows = {key: row for row in self._page.rows if isinstance(key := decode_key(row.key), str)}
-        if self._is_placed:
+        self._rows = _by_key(self._page.rows)
+        if not self._knows_start:
+            self._set_start(fetching.query, fetching.linearizable)
+
+    def _set_start(self, query: ReadEntries, was_linearizable: bool) -> None:
+        """Decide from the first page where the follower begins."""
+        if self.position > self._last() and not was_linearizable:
+            self._fetch(linearizable=True)  # the follower is ahead of the stream, but the node may just be lagging
             return
-        if self.position <= self._last() or fetching.linearizable:
-            is_from_start = fetching.query.since is None and not self.position
-            self.position = self._oldest() - 1 if is_from_start else self._page.position
-            self._reached = self._last() if self.position > self._last() else None
-            self._seen = self._series()
-            self._is_placed = True
-        else:
-            self._fetch(linearizable=True)  # the node may just be lagging
+        wants_all_entries = query.since is None and not self.position
+        self.position = self._oldest() - 1 if wants_all_entries else self._page.position
+        self._reached = self._last() if self.position > self._last() else None
+        self._seen = self._series()
+        self._knows_start = True
 
     @override
     def _take(self) -> Entry[V] | None:
-        self.place()
+        self._receive_page()
         if self._fetching is not None:
             return None
         self._check_reached()
-        is_used_up = len(self._rows) == PAGE and key_of(self.prefix, self.position) == next(reversed(self._rows))
-        found = None if is_used_up else self._next()
-        if found is None and (is_used_up or self._has_changed()):
+        is_past_full_page = len(self._rows) == PAGE and key_of(self.prefix, self.position) == next(reversed(self._rows))
+        found = None if is_past_full_page else self._next()
+        if found is None and (is_past_full_page or self._has_changed()):
             self._fetch()
         return found
 
@@ -281,6 +295,11 @@ class RemoteEntryReader(EntryReader[V]):
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
         return super().wait(seconds) if self._fetching is None else wait_for_node(self._copy, seconds)
+
+
+def _by_key(rows: Iterable[Row]) -> dict[str, Item]:
+    decoded = ((decode_key(row.key), row) for row in rows)
+    return {key: row for key, row in decoded if isinstance(key, str)}
 
 
 def entry_reader(core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> EntryReader[V]:
@@ -361,7 +380,7 @@ class BaseStream(Unpicklable, Generic[V]):
             found = self._copied(after, limit)
         else:
             rows = self._core.keyspace.ask(ReadEntries(self._prefix, after, limit)).rows
-            found = [(int(key[-DIGITS:]), key, row) for row in rows if isinstance(key := decode_key(row.key), str)]
+            found = [(int(key[-DIGITS:]), key, row) for key, row in _by_key(rows).items()]
         return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
     def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:

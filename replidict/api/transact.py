@@ -1,12 +1,12 @@
-"""`Body` is one run of a transaction's body. `Attempts` decides when `transact` runs it again, and when it gives up.
+"""`Body` is one run of a transaction's function or block. `Attempts` decides whether and when `transact` retries it.
 
 Rules:
 
 1. After a conflict, the body runs again after a random pause, until the time or the attempts are used up.
-2. After `LOSSES` conflicts, the call waits for its turn instead (see `calls.turns`). So does a call whose keys
-   others are already taking turns at.
-3. A body that changes what it has read through the dict itself conflicts with itself, and each run repeats that write.
-   The first such run gives a warning. The call goes on, because a later run may not repeat the write.
+2. After `LOSSES` conflicts, the call locks its keys instead (see `calls.turns`). So does a call whose keys other
+   transactions have already locked.
+3. A body that reads a key through `t`, and then writes it through the dict, conflicts with itself: a *self-conflict*.
+   The first such run gives a warning. The call still retries, because a later run may not repeat the write.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class Body:
     """The context manager around one run of a transaction's body. If the body raises an error after it has read
     stale data, the error is suppressed and kept in `error`."""
 
-    slips: tuple[Hashable, ...] = ()
-    """The keys and prefixes that the body has written to the dict itself, after it had read them (rule 3)."""
+    self_conflicts: tuple[Hashable, ...] = ()
+    """The keys and prefixes that the body has read through the transaction, and then written through the dict."""
     _bypassed = False  # whether the body has written to the dict itself
 
     def __init__(
@@ -57,7 +57,8 @@ class Body:
         seconds: float | None = None,
         assignments: Assignments | None = None,
     ) -> None:
-        """A read that needs the node waits for up to `seconds`. With `answers`, it ends the body instead."""
+        """A read that needs the node waits for up to `seconds`. A coroutine can't wait there, and passes `answers`:
+        such a read then aborts the body, which runs again once the answer has been fetched."""
         keyspace = core.keyspace
         if answers is not None:
             keyspace = keyspace.asking_with(answers.ask)
@@ -84,7 +85,8 @@ class Body:
         return self
 
     def _notice_write(self, copy: DictCopy, prepared: Prepared) -> None:
-        """Remember if the body changes keys directly. Locks change none, and `put` and `append` warn by themselves."""
+        """Called for each write that the body makes through the dict instead of the transaction. Locks change no keys,
+        and `put` and `append` issue their own warnings, so those are ignored."""
         if self._outer_notice is not None:
             self._outer_notice(copy, prepared)
         if copy is not self.state.copy or prepared is NOTHING or self.state.over:
@@ -94,13 +96,14 @@ class Body:
             self._bypassed = True
         if self._reads.has_read:
             for write in writes:
-                self.slips += tuple(key for key in map(decode_key, write.named_keys()) if self._is_slip(write, key))
-            self.slips += tuple(f"{prefix}*" for prefix in prefixes if self._reads.depends_on_prefix(prefix))
+                keys = map(decode_key, write.named_keys())
+                self.self_conflicts += tuple(key for key in keys if self._changes_what_was_read(write, key))
+            self.self_conflicts += tuple(f"{prefix}*" for prefix in prefixes if self._reads.depends_on_prefix(prefix))
 
-    def _is_slip(self, write: cmd.Operation | cmd.Write, key: Hashable) -> bool:
-        """Whether a write to this key changes what the body has read. In doubt, it does."""
+    def _changes_what_was_read(self, write: cmd.Operation | cmd.Write, key: Hashable) -> bool:
+        """Whether a write to this key changes what the body has read. Returns True if that is unknown."""
         if isinstance(write, cmd.Expiring):
-            return self._is_slip(write.operation, key)
+            return self._changes_what_was_read(write.operation, key)
         if isinstance(write, cmd.Expire) or not self._reads.depends_on(key):  # a new ttl leaves the revision as it is
             return False
         if isinstance(write, cmd.Add | cmd.SetDefault):
@@ -110,17 +113,18 @@ class Body:
         return True
 
     @property
-    def slip(self) -> str:
-        """The beginning of a message about `slips`."""
+    def self_conflict_text(self) -> str:
+        """The beginning of a message about `self_conflicts`."""
+        keys = list(dict.fromkeys(self.self_conflicts))
         return (
-            f"the transaction conflicts with itself, because its body read {named([*dict.fromkeys(self.slips)])} "
+            f"the transaction conflicts with itself, because its body read {named(keys)} "
             "through t, and then wrote there through the dict itself or in a nested transaction"
         )
 
     def own_conflict(self, keys: Sequence[Hashable], runs: int = 1) -> TransactionConflict:
-        """Return the error for a body that has had `slips` in this many runs, and so conflicts on `keys`."""
+        """Return the error for a conflict on `keys`, after the body has conflicted with itself in `runs` runs."""
         times = "once" if runs == 1 else f"{runs} times"
-        text = f"{self.slip}. Those writes were made {times}, and the transaction's own were not. {USE_T}"
+        text = f"{self.self_conflict_text}. Those writes were made {times}, and the transaction's own were not. {USE_T}"
         return conflict(keys, text)
 
     def may_be_stale(self) -> bool:
@@ -129,13 +133,13 @@ class Body:
         return self._reads.has_read and not self._reads.stale()
 
     def must_catch_up(self, is_current: bool) -> bool:
-        """Whether the body's reads must be checked, because there is no commit that would do it. `is_current` says
-        whether the copy had every write from before the call when the body began."""
-        if is_current and not self.slips:
+        """Whether the reads of a read-only body must be checked against the leader. If the body writes, its commit
+        checks them. `is_current` says whether the copy had every write from before the call when the body began."""
+        if is_current and not self.self_conflicts:
             return False
         if self.state.has_writes or not self._reads.has_read:
             return False
-        return not is_current or any(key in self._reads.keys for key in self.slips)
+        return not is_current or any(key in self._reads.keys for key in self.self_conflicts)
 
     def catch_up(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Wait until it is known whether what the body has read is stale."""
@@ -149,11 +153,12 @@ class Body:
     def commit_once(self, waiter: Waiter, seconds: float, fence: tuple[str, int] | None) -> Steps[None]:
         """Commit a body that has ended and will not run again. Raises the errors of `TransactionState.commit`."""
         if self.error is not None:
-            raise (self.own_conflict if self.slips else conflict)(self.changed) from self.error
+            make_error = self.own_conflict if self.self_conflicts else conflict
+            raise make_error(self.changed) from self.error
         try:
             yield from self.state.commit(waiter, seconds, fence)
         except TransactionConflict as error:
-            if self.slips:
+            if self.self_conflicts:
                 raise self.own_conflict(error.keys) from None
             raise
 
@@ -165,6 +170,8 @@ class Body:
             running_body.set(self._outer)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        """Suppress the body's error if it must run again, because it read stale data or needs an answer from the
+        node."""
         self.leave()
         if self._assignments is not None:
             self._assignments.end_run()
@@ -183,10 +190,10 @@ class Body:
             return isinstance(error, Unanswered | Exception | BaseExceptionGroup)
         if error is None or from_signal(error):
             return False
-        if not (_is_changed(error) or (isinstance(error, Exception) and self._reads.explains_error())):
-            return False
-        self.error = error
-        return True
+        is_due_to_stale_data = _is_changed(error) or (isinstance(error, Exception) and self._reads.explains_error())
+        if is_due_to_stale_data:
+            self.error = error
+        return is_due_to_stale_data
 
 
 def _is_changed(error: BaseException) -> bool:
@@ -213,7 +220,7 @@ class Attempts:
     _body: Body | None = None
     _takes_turns = True
     _runs = 1
-    _slipped_runs = 0
+    _self_conflict_runs = 0
     _conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
 
     def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
@@ -232,7 +239,7 @@ class Attempts:
         return self
 
     def note(self, body: Body) -> Body:
-        """Return the body, which is left at the end of the call at the latest (see `Body.leave`)."""
+        """Remember the current body, so that `__exit__` can call its `leave`. Returns the body."""
         self._body = body
         return body
 
@@ -243,8 +250,8 @@ class Attempts:
             self._turns.leave()
 
     def seconds(self) -> float:
-        """How long this attempt may wait for its writes to commit, in seconds. One that ends just before the deadline
-        still gets the time for an answer, or its outcome would be unknown on a healthy cluster."""
+        """How long this attempt may wait for its writes to commit, in seconds. An attempt just before the deadline
+        still gets `ANSWER_TIME`. Otherwise it would raise `OutcomeUnknown` on a healthy cluster."""
         if self._runs == 1:
             return self._seconds
         return max(self._deadline - self._clock(), min(self._seconds, ANSWER_TIME))
@@ -256,8 +263,8 @@ class Attempts:
     def before_commit(self, state: TransactionState) -> None:
         """Called just before the writes are sent.
 
-        Raises `TransactionConflict` if it is the turn of other transactions, and a retry is allowed. Also raises it if
-        this is a retry and the deadline has passed. `again` then decides whether to give up.
+        Raises `TransactionConflict` if another transaction has locked the keys, and a retry is allowed. Also raises it
+        if this is a retry and the deadline has passed. `again` then decides whether to retry.
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
@@ -276,15 +283,13 @@ class Attempts:
 
         Raises `TransactionConflict` if no time or no attempts are left.
         """
-        pause = self._copy.consensus.rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
+        max_pause = min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16))
+        pause = self._copy.consensus.rng.uniform(0.0, max_pause)
         is_last = self._runs == self._most or self._clock() + pause >= self._deadline
-        if body.slips:
-            self._report_slip(keys, body, is_last)
+        if body.self_conflicts:
+            self._report_self_conflict(keys, body, is_last)
         if is_last:
-            within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
-            attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
-            written = "only the body's writes to the dict itself were made" if self._slipped_runs else None
-            raise conflict(keys, f"so it was in {attempts}{within}, and {written or 'nothing was written'}")
+            raise self._final_conflict(keys)
         turns = self._own_turns()
         if turns is not None and (self._runs >= LOSSES or turns.locked(keys) is not None):
             turns.want(keys, body.state.reads)
@@ -292,13 +297,23 @@ class Attempts:
         self._conflict = keys
         if turns is None or not turns.wanted:
             yield pause
-        elif not (yield from turns.take()):
+        elif not (yield from turns.take()):  # the locks were not granted, so continue without any
             self._takes_turns = False
             turns.leave()
             self._turns = None
 
+    def _final_conflict(self, keys: Sequence[Hashable]) -> TransactionConflict:
+        """Return the error for a call that has no time or no attempts left."""
+        within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
+        attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
+        written = "nothing was written"
+        if self._self_conflict_runs:
+            written = "only the body's writes to the dict itself were made"
+        return conflict(keys, f"this happened in {attempts}{within}, and {written}")
+
     def _own_turns(self) -> Turns | None:
-        """Return the call's locks, or None if it runs without any. A nested call might wait for what is around it."""
+        """Return the call's locks, or None if it must run without any. Inside another transaction or an edit, it could
+        deadlock on their locks."""
         is_nested = is_in_body(self._copy) or is_in_edit(self._copy)
         if is_nested or not self._takes_turns or in_node_thread():
             return None
@@ -306,10 +321,12 @@ class Attempts:
             self._turns = Turns(self.waiter, self._deadline)
         return self._turns
 
-    def _report_slip(self, keys: Sequence[Hashable], body: Body, is_last: bool) -> None:
-        """Warn of a body that has conflicted with itself, or raise an error if it won't run again (rule 3)."""
-        self._slipped_runs += 1
+    def _report_self_conflict(self, keys: Sequence[Hashable], body: Body, is_last: bool) -> None:
+        """Warn of a body that has conflicted with itself, or raise an error if it won't run again."""
+        self._self_conflict_runs += 1
         if is_last:
-            raise body.own_conflict(keys, self._slipped_runs)
-        if self._slipped_runs == 1:
-            warn_caller(f"{body.slip}. That write was made, and is made again if the next run repeats it. {USE_T}")
+            raise body.own_conflict(keys, self._self_conflict_runs)
+        if self._self_conflict_runs == 1:
+            warn_caller(
+                f"{body.self_conflict_text}. That write was made, and is made again if the next run repeats it. {USE_T}"
+            )

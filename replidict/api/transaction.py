@@ -54,8 +54,6 @@ if TYPE_CHECKING:
 
 
 # -- transaction writes -----------------------------------------------------------------------------------------------
-#
-# `OwnWrites`: the writes of a transaction. The transaction's own reads see them even before they are committed.
 
 
 Store: TypeAlias = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
@@ -96,9 +94,9 @@ class OwnListing(dict[Any, Any]):
 
 
 class OwnWrites(dict[Hashable, Own]):
-    """The writes of one transaction, by full key. New keys are in insertion order.
+    """The writes of one transaction, by full key, which its own reads see. New keys are in insertion order.
 
-    What a listing, a page or a count needs is worked out once, and then kept up to date.
+    The sorted keys, the listings and the count are computed when they are first needed, and then kept up to date.
     """
 
     _sorted: SortedDict[str, int] | None = None  # the str keys, each with a number that gives their insertion order
@@ -123,8 +121,9 @@ class OwnWrites(dict[Hashable, Own]):
             self._add(key, own)
         elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
-            operation = _with_key_of(own.operations[own.moved], operation)
-            del own.operations[own.moved :]
+            first_store = 1 if own.moved else 0  # the removal that moves the key must stay
+            operation = _with_key_of(own.operations[first_store], operation)
+            del own.operations[first_store:]
         own.operations.append(operation)
         own.value = data
 
@@ -176,7 +175,8 @@ class OwnWrites(dict[Hashable, Own]):
         return count + self._growth
 
     def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> OwnListing:
-        """Return the listing of a keyspace, which later writes change. `base` has its full keys before any write."""
+        """Return the content of a keyspace with these writes applied. Later writes keep it up to date. `base` is the
+        content before any write, by full key."""
         prefix = keyspace.prefix
         if self._listings is None:
             self._listings = ByPrefix()
@@ -184,7 +184,8 @@ class OwnWrites(dict[Hashable, Own]):
             return self._listings[prefix]
         written: Iterable[Any] = self
         if prefix and self:
-            written = sorted(self.page(KeyRange(prefix), None, False), key=self._sorted_keys().__getitem__)
+            under_prefix = self.page(KeyRange(prefix), None, False)
+            written = sorted(under_prefix, key=self._sorted_keys().__getitem__)  # in insertion order
         listing = OwnListing(keyspace.own_part(base).items())
         for key in written:
             listing.put(key.removeprefix(prefix) if prefix else key, self[key])
@@ -254,13 +255,14 @@ class Commit:
         if self._codec.is_faithful or not any(isinstance(write, cmd.Increment) for write in self.writes):
             found = yield from waiter.write(Prepared(fenced(asked, fence), size), seconds)
         else:
+            # The state machine can't add numbers of a custom codec, so compute the sums here, and retry if they change.
             nothing = self._prepared(cmd.Transact([], []), fence)
             what = "what this transaction increments"
             look = partial(self._with_sums, waiter, asked, fence, seconds)
             found, _ = yield from write_if_unchanged(waiter, look, nothing, what, seconds)
-        if isinstance(found, list):
+        if isinstance(found, list):  # the keys whose checks failed
             raise conflict([self._keyspace.decode(key) for key in found])
-        if isinstance(found, bytes):
+        if isinstance(found, bytes):  # the key that could not be incremented
             raise TypeError(
                 f"the value of {brief(decode_key(found))} can't be incremented by this number: nothing was written"
             )
@@ -270,6 +272,8 @@ class Commit:
     def _with_sums(
         self, waiter: Waiter, asked: cmd.Transact, fence: tuple[str, int] | None, seconds: float
     ) -> Steps[tuple[Prepared, None]]:
+        """Return the command with its increments replaced by their sums. Raises `TransactionConflict` if one of its
+        checks already fails."""
         keyspace = self._keyspace
         changed = yield from keyspace.conflicts(waiter, asked, seconds)
         if changed is not None:
@@ -289,6 +293,7 @@ class Commit:
         return Prepared(fenced(operation, fence), self._size_of(operation))
 
     def _size_of(self, operation: cmd.Transact) -> int:
+        """Return the encoded size of a command. Raises `TooLarge` if it exceeds `max_command_bytes`."""
         size = len(cmd.encode(operation))
         most = self._options.max_command_bytes
         if len(operation.writes) == 1:  # as for `set`, the value of a single write does not count towards the limit
@@ -318,8 +323,6 @@ def named(keys: Sequence[Hashable]) -> str:
 
 
 # -- transaction ------------------------------------------------------------------------------------------------------
-#
-# `Transaction`: a consistent snapshot of the dict, for the body of a transaction.
 #
 # Rules:
 #
@@ -403,7 +406,7 @@ class TransactionState:
         held = sum(WRITE_BYTES + sum(map(len, write.stored_values())) for write in commit.writes)
         options = self.keyspace.options
         if held > options.max_command_bytes + options.max_value_bytes + MEASURE_EVERY:
-            commit.operation()
+            commit.operation()  # raises `TooLarge`
 
     def finish_body(self) -> None:
         """Store the values that the body has changed in place, or warn of them. Call this when it has returned."""
@@ -445,8 +448,9 @@ class TransactionState:
             if reads.changed is not None or (has_writes and reads.stale()):
                 raise conflict(reads.changed or [])
             if has_writes:
-                for prefix, jobs in {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}.items():
-                    yield from adopting(waiter, prefix, jobs, seconds)
+                is_queue = {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}
+                for prefix in is_queue:  # create the queues and streams that don't exist yet
+                    yield from adopting(waiter, prefix, is_queue[prefix], seconds)
                 before(self)
                 self.revision = yield from self.command().send(waiter, seconds, fence)
             else:
@@ -544,7 +548,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             {'stock/apples': 2, 'orders/7': 'apples'}
         """
         self._state.check_open()
-        if isinstance(prefix, Reversible) and (core := getattr(prefix, "_core", None)) is not None:
+        if isinstance(prefix, Reversible) and (core := getattr(prefix, "_core", None)) is not None:  # a sub-dict
             if core.copy is not self._state.copy:
                 raise ReplidictError("the transaction and the sub-dict belong to different dicts: nothing was done")
             keyspace = core.keyspace
@@ -726,17 +730,20 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return [(key, self._decode(key, item.value)) for key, item in page]
 
     def _page(self, prefix: str, after: str | None, reverse: bool, limit: int | None) -> list[tuple[str, Any]]:
+        """Return one page of a scan: the stored pairs, merged with the transaction's own writes."""
         keyspace = self._keyspace
         prefix = keyspace.full_prefix(prefix)
         after = None if after is None else keyspace.full_key(after)
         if not self._own:
             return [*keyspace.own_part(dict(self._reads.page(prefix, after, limit, reverse))).items()]
         own = self._own.page(range_after(prefix, after, reverse), limit, reverse)
+        # Read one more stored pair for each that the transaction has removed, so that the page is still full.
         removed = sum(mine.value is None for mine in own.values())
         base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
-        page = keyspace.own_part({key: found[key] for key in sorted(found, reverse=reverse)[:limit]})
+        keys = sorted(found, reverse=reverse)[:limit]
+        page = keyspace.own_part({key: found[key] for key in keys})
         return list(page.items())
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -761,6 +768,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._store(key, value, modifiers_of(ttl, lease, keep_ttl=keep_ttl))
 
     def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
+        """Encode a value, and add its write. In a view with a type, keep the unknown fields of the old value, or warn
+        that they are lost."""
         data = self._codec.encode(value, key)
         full_key = self._keyspace.full_key(key) if self._prefix else key
         encoded = self._reads.encoded(full_key)
@@ -958,7 +967,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         present = self._value_of(key)
         total = added(key, present, by, default, self._codec)
         if ttl is not None:
-            ttl_of(ttl)
+            ttl_of(ttl)  # validated even if it is not used
         if ttl is not None and present is None:
             self.set(key, total, ttl=ttl)
         else:

@@ -175,8 +175,8 @@ class Reader(Generic[Given]):
 
 
 def wait_for_node(copy: DictCopy, seconds: float | None) -> Steps[bool]:
-    """Like `Reader.wait`, for a reader of a partial copy that has sent a query. A full copy would have the answer at
-    once, so even a caller without time gives a node that seems to work the time to answer."""
+    """Like `Reader.wait`, for a reader of a partial copy that has sent a query. While the node is responsive, this
+    waits for at least `ANSWER_TIME`, so that `next(timeout=0)` returns what it would with a full copy."""
     if seconds is not None and seconds < ANSWER_TIME and copy.reads.is_served:
         seconds = ANSWER_TIME
     return (yield seconds)
@@ -188,8 +188,8 @@ class _WatchPhase(Enum):
     CHANGES = auto()
     """The next change. If a snapshot has just been taken, `take` returns that first."""
     LOADED_COPY = auto()
-    """A partial copy has no revision to begin at until it is loaded, so the cursor is a placeholder. `SNAPSHOT` is
-    next."""
+    """The loading of a partial copy. Until then, there is no revision to begin at, so the cursor is a placeholder.
+    `SNAPSHOT` is next."""
     CLUSTER_DATA = auto()
     """A new member doesn't have the cluster's data yet. `SNAPSHOT` is next."""
     SNAPSHOT = auto()
@@ -214,7 +214,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """Raises `ValueError` for invalid arguments, `HistoryLost` if the node no longer has the changes after `after`,
         or the error that stopped the node."""
         if snapshot and after is not None:
-            raise ValueError("watch() begins with a snapshot or after= a revision, not both")
+            raise ValueError("give watch() snapshot=True or after=, not both")
         interest, self.what = _interest_in(core.keyspace, key, prefix)
         if after is not None:
             after = number_of(after, "after", "a revision, as `Watch.revision` and `set` return it")
@@ -223,7 +223,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._resync = resync
         self._keyspace = core.keyspace
         self.shows_snapshots = True
-        """Whether the program gets to see a snapshot, which then counts for `UnconfirmedReads`."""
+        """Whether the program sees the snapshots. If so, they count as reads of their keys (see `UnconfirmedReads`)."""
         self._phase = _WatchPhase.SNAPSHOT if snapshot else _WatchPhase.CHANGES
         self._look_call: Call[None] | None = None
         """The pending call of `look`, or None."""
@@ -261,7 +261,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return self.cursor.revision if read_up_to is None else read_up_to
 
     def leave_encoded(self) -> None:
-        """Give the events encoded values."""
+        """Make the events carry encoded values, for a caller that decodes them itself."""
         self._decode = lambda key, data: data
 
     def limit_to(self, wanted: Callable[[Hashable], bool]) -> None:
@@ -278,6 +278,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             query.abandoned = True
 
     def _take(self) -> Change[K, V] | None:
+        """Return the pending snapshot or the next change, or None. With `resync`, lost history or an undecodable value
+        makes the reader ask for a snapshot instead of raising an error."""
         found: Found | None = None
         changes: Sequence[KeyChange] = ()
         if self._state is None and self._phase is _WatchPhase.CHANGES:
@@ -313,6 +315,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
+        """Wait for the next change or, if a snapshot is needed, for the next step towards it."""
         if self._phase in (_WatchPhase.CHANGES, _WatchPhase.CLUSTER_DATA):
             return (yield from super().wait(seconds))
         if in_node_thread():
@@ -342,7 +345,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return is_woken
 
     def _wait_for_look(self, seconds: float | None) -> Steps[bool]:
-        """Like `wait`, while `look` is pending. As for any first read, the copy falls back when the timeout ends."""
+        """Like `wait`, while `look` is pending. If no leader has confirmed the copy when the timeout ends, use the
+        unconfirmed data, as any first read does."""
         if self._copy.is_readable:
             return (yield None)  # the node's thread answers promptly, so ignore the timeout
         if (yield seconds):
@@ -354,7 +358,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self.cursor = self._copy.cursor(self._interest, self._wake)
         self._phase = _WatchPhase.SNAPSHOT
         placeholder.close()
-        if self._is_closed:  # perhaps by another thread, which has found the placeholder
+        if self._is_closed:  # another thread may have closed only the placeholder
             self.cursor.close()
 
     def request_snapshot(self) -> Call[None]:
@@ -364,7 +368,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def look(self) -> None:
         """Copy the current state for a snapshot, and continue with the changes after it. Runs in the node's thread,
-        between two steps (rule 2)."""
+        between two steps, so that no change is missed or reported twice."""
         if self._phase in (_WatchPhase.CHANGES, _WatchPhase.LOADED_COPY):
             return
         if self._copy.lacks_data:
@@ -417,9 +421,11 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return self._is_copied or not self.wants_state
 
     def start_now(self, waiter: Waiter) -> Steps[None]:
-        """Wait until the node of a partial copy knows this watch, which the caller has not got yet. The copy's revision
-        may be as old as its last ping. If the node has dropped the changes since then, the watch begins after them,
-        and so does a snapshot of copied keys."""
+        """For a partial copy, wait until the node has registered this watch, before `watch` returns.
+
+        The copy's revision is only as recent as the node's last ping. If the node has already dropped the changes since
+        then, the watch begins after them, and so does a snapshot of copied keys.
+        """
         copy = self._copy
         if not self.needs_start or in_node_thread() or copy.status().leader is None:
             return
@@ -457,6 +463,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         return self.cursor.history.has_changed(item.key, revision)
 
     def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
+        """Decode the pending snapshot. With `resync`, returns None if a value can't be decoded but has changed since,
+        so that a new snapshot is taken."""
         events = []
         if self.shows_snapshots and (reads := self._copy.unconfirmed_reads) is not None:
             if self._interest.encoded is None:
@@ -466,19 +474,20 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if self._interest.key is None:  # the token's rights may have been unknown when the watch was opened
             self._keyspace.warn_if_unreadable(self._interest.prefix or "")
         for where, item in items:
-            if self._interest.covers(where):
-                key = self._keyspace.decode(item.key)
-                if is_hidden(self._codec, key, item.value):
-                    continue
-                try:
-                    events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
-                except DecodingError:
-                    if self._resync:
-                        self._state = None
-                        self._phase = _WatchPhase.SNAPSHOT
-                        if self._is_outdated(key, item, revision):
-                            return None
-                    raise
+            if not self._interest.covers(where):
+                continue
+            key = self._keyspace.decode(item.key)
+            if is_hidden(self._codec, key, item.value):
+                continue
+            try:
+                events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
+            except DecodingError:
+                if self._resync:
+                    self._state = None
+                    self._phase = _WatchPhase.SNAPSHOT
+                    if self._is_outdated(key, item, revision):
+                        return None
+                raise
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
         self._state = None
         self._read_up_to = None
@@ -502,8 +511,6 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
-#
-# `Watch`: an iterator that returns each change to a dict once and in order, like a watch in etcd.
 #
 # A node keeps only the most recent changes in memory, so a reader that is too slow gets `HistoryLost`: see
 # `local_copy.watch_history`.
@@ -532,7 +539,8 @@ class BaseIterator(Unpicklable, Generic[Given]):
         deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
         timed_out = False
         while (found := self._reader.take()) is None and not timed_out:
-            timed_out = not (yield from self._reader.wait(None if deadline is None else max(deadline - clock(), 0.0)))
+            left = None if deadline is None else max(deadline - clock(), 0.0)
+            timed_out = not (yield from self._reader.wait(left))
         return found
 
     def close(self) -> None:
@@ -644,7 +652,8 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
                 except ReadTimeout:
                     if not core.copy.is_unconfirmed:
                         raise
-                if not self._waiter.run(self._reader.wait(max(deadline - core.copy.clock(), 0.0))):
+                left = max(deadline - core.copy.clock(), 0.0)
+                if not self._waiter.run(self._reader.wait(left)):
                     break
         except BaseException:
             self._reader.cursor.close()

@@ -16,7 +16,7 @@ Rules:
 7. Whatever a job's code raises, even `SystemExit`, only ends that attempt, unless a signal handler has raised it.
 8. The supervisor enforces the time limit too, so that it holds during an outage. It gives the job back, and cancels the
    handler if that is a task. A handler that still runs `STUCK_AFTER` seconds later is reported.
-9. After Ctrl-C or a cancellation, the worker waits only as long as there is a leader, or an election may take.
+9. After Ctrl-C or a cancellation, the worker stops waiting once there has been no leader for `ELECTION_TIME`.
 """
 
 from __future__ import annotations
@@ -83,18 +83,19 @@ that thread for a signal that the system has delivered to another one."""
 SIGNAL_LAG = 0.5
 """If a signal has killed a handler's child process, the main thread gets this many seconds to handle that signal."""
 
-COPY_LAG = 0.25
-"""`work` keeps its signal handlers for this many seconds after a signal. Otherwise a launcher's copy of the signal
-would kill an idle worker's process while it cleans up."""
+DUPLICATE_SIGNAL_LAG = 0.25
+"""`work` keeps its signal handlers for this many seconds after a signal. Launchers such as `timeout` deliver a signal
+twice, and the duplicate would otherwise kill an idle worker's process while it cleans up."""
 
 STUCK_AFTER = 1.0
-"""How long a handler may take to end after its time limit, in seconds (rule 8)."""
+"""A handler that still runs this many seconds after its time limit is reported as stuck."""
 
 AHEAD_FOR = 0.1
-"""How long a slot may keep a job that it has taken ahead, in seconds. It may take twice as long to notice (rule 5)."""
+"""How long a slot may hold a job that it has requested in advance and not started, in seconds. The supervisor then
+gives the job back, but may take twice as long to notice."""
 
 FOR_EVER = 30 * 86_400.0
-"""A timeout that outlasts an outage, in seconds (rule 6)."""
+"""The timeout of the write that finishes a job, in seconds. It is long enough to outlast an outage."""
 
 STOPPED = "its worker was stopped, and has given it back"
 
@@ -126,7 +127,7 @@ class JobSource(Protocol):
 
 
 class TimedCall:
-    """A running call of the handler, for a job with a time limit (rule 8)."""
+    """A running call of the handler, for a job with a time limit."""
 
     def __init__(self, held: Held, number: int, deadline: float) -> None:
         self.held = held
@@ -146,7 +147,7 @@ class Slot:
         self.held: Held | None = None
         """The job that is running."""
         self.ahead: list[LockRequest] = []
-        """The request for the next job, if any, until the slot begins to wait for that job (rule 2). Whoever removes
+        """The request for the next job, if any, until the slot begins to wait for that job. Whoever removes
         the request from this list owns it."""
         self.returned = False
         """Whether the handler of the running job has returned."""
@@ -186,14 +187,14 @@ class BaseWorker(Unpicklable):
         self._supervisor = new_waiter()
         self._stopping = False
         self._hurried = False
-        self._watching = False  # whether the supervisor looks for unused requests (rule 5)
+        self._watching = False  # whether the supervisor looks for unused requests in `Slot.ahead`
         self._ended = Latch()
         self._error: BaseException | None = None
         self._stop_requests = StopRequests()
-        self._is_interrupted = False  # rule 9
+        self._is_interrupted = False  # after Ctrl-C or a cancellation, don't wait for a cluster without a leader
         self._process = os.getpid()
         self._has_finished_job = False
-        self._warned_at: float | None = None  # when the worker has last logged that it gets no jobs, until it gets one
+        self._warned_at: float | None = None  # when an outage was last logged; None once a job arrives
 
     @property
     def error(self) -> BaseException | None:
@@ -202,7 +203,8 @@ class BaseWorker(Unpicklable):
         This is the error that has ended the worker, or a `TimeoutError` for as long as all its handlers are still
         running after their `time_limit`.
         """
-        if self._error is None and all((call := slot.call) and call.is_stuck for slot in self._slots):
+        calls = [slot.call for slot in self._slots]
+        if self._error is None and all(call is not None and call.is_stuck for call in calls):
             return TimeoutError(
                 f"the worker of {self._name!r} takes no jobs, because all its handlers are still "
                 "running after their time_limit. Restart the process, and give the calls in the handler a timeout"
@@ -234,10 +236,10 @@ class BaseWorker(Unpicklable):
         self._begin_stop()
 
     @property
-    def _until_copy_arrives(self) -> float:
-        """How many more seconds `work` keeps its signal handlers (see `COPY_LAG`)."""
+    def _duplicate_signal_wait(self) -> float:
+        """How many more seconds `work` keeps its signal handlers (see `DUPLICATE_SIGNAL_LAG`)."""
         first = self._stop_requests.first
-        return 0.0 if first is None else max(first + COPY_LAG - clock(), 0.0)
+        return 0.0 if first is None else max(first + DUPLICATE_SIGNAL_LAG - clock(), 0.0)
 
     # -- slots --------------------------------------------------------------------------------------------------------
 
@@ -246,7 +248,7 @@ class BaseWorker(Unpicklable):
         slot.held = None
         slot.returned = False
         with closing(self._take(slot)) as steps:  # closing the generator withdraws its request
-            try:
+            try:  # this is `yield from steps`, but it ends as soon as the worker is stopping
                 if not self._stopping:
                     seconds = next(steps)
                 while not self._stopping:
@@ -258,6 +260,8 @@ class BaseWorker(Unpicklable):
         return None
 
     def _take(self, slot: Slot) -> Steps[Any]:
+        """Request jobs until one can be decoded, and return it. During an outage, retry with a backoff. Returns None if
+        the worker is stopping."""
         waiter = slot.waiter
         pause = SHORTEST_PAUSE
         while True:
@@ -298,8 +302,8 @@ class BaseWorker(Unpicklable):
         return None
 
     def _only_ends_attempt(self, error: BaseException) -> bool:
-        """Whether the worker goes on after this error of a job (rule 7). A child that the handler has forked never
-        does."""
+        """Whether the worker goes on after this error of a job. It doesn't if a signal handler has raised the error, or
+        if this is a child process that the handler has forked."""
         return self._process == os.getpid() and not is_from_signal(error)
 
     def _log_outage(self, error: Exception) -> None:
@@ -312,8 +316,8 @@ class BaseWorker(Unpicklable):
 
     @contextmanager
     def _handling(self, slot: Slot, job: Any) -> Iterator[None]:
-        """The context of a handler. An error after a signal uses no attempt: systemd and Ctrl-C also signal the
-        programs that the handler has started."""
+        """Wrap a call of the handler, and start its time limit. If the handler fails after a stop signal, the attempt
+        doesn't count, because systemd and Ctrl-C also signal the programs that the handler has started."""
         if (limit_ms := self._queue._spec.limit_ms) and slot.held is not None:
             slot.call = TimedCall(slot.held, job.number, self._core.copy.clock() + limit_ms / 1000)
         try:
@@ -328,8 +332,8 @@ class BaseWorker(Unpicklable):
             slot.call = None
 
     def _handled(self, slot: Slot, result: object, instead: str) -> None:
-        """Call this at the end of a job's `with` block, with what the handler has returned. If that is work that has
-        not been done, `instead` says what to change."""
+        """Call this at the end of a job's `with` block, with the handler's result. Raises `TypeError` if that is an
+        awaitable or a generator, which nothing would run. `instead` is the advice for that error."""
         if result is not None and (isawaitable(result) or isgenerator(result) or isasyncgen(result)):
             if iscoroutine(result):
                 result.close()
@@ -339,7 +343,8 @@ class BaseWorker(Unpicklable):
         self._ask_ahead(slot)
 
     def _ask_ahead(self, slot: Slot) -> bool:
-        """Queue the request for the next job (rule 2). Returns whether this call has queued one."""
+        """Queue the request for the next job, so that it shares a log entry with the write that finishes this one.
+        Returns whether this call has queued a request."""
         if self._stopping or slot.ahead:
             return False
         locks = self._core.copy.locks
@@ -356,8 +361,13 @@ class BaseWorker(Unpicklable):
         return True
 
     def _before_done(self, slot: Slot, held: Held) -> float | None:
-        """Called by `job.done` (rules 5 and 6). A time limit would already run while the next job waits."""
-        if slot.held is held and not self._queue._spec.limit_ms and self._ask_ahead(slot) and not self._watching:
+        """Called by `job.done`. Requests the next job, and returns the timeout for the write that finishes this one.
+
+        With a time limit, no job is requested, because its time would run while the handler is still busy.
+        """
+        may_ask = slot.held is held and not self._queue._spec.limit_ms
+        has_asked = may_ask and self._ask_ahead(slot)
+        if has_asked and not self._watching:
             self._watching = True
             self._supervisor.wake()
         return FOR_EVER if slot.returned else None
@@ -436,25 +446,26 @@ class BaseWorker(Unpicklable):
                 counted(running, "job"),
             )
         copy = self._core.copy
-        led_at = copy.clock()
+        leader_seen_at = copy.clock()
         for left in self._until(lambda: self._hurried or all(map(self._is_over, self._slots)), self._grace):
             if copy.has_leader or not self._is_interrupted:
-                led_at = copy.clock()
-            elif copy.clock() >= led_at + ELECTION_TIME:
-                return  # the handlers may be waiting for the cluster too (rule 9)
+                leader_seen_at = copy.clock()
+            elif copy.clock() >= leader_seen_at + ELECTION_TIME:
+                return  # the handlers may be waiting for the cluster too
             yield min(left or 0.0, self._enforce_time_limit() or inf)
 
     def _is_over(self, slot: Slot) -> bool:
-        """Whether a slot has ended, or only waits in vain for its job to be removed (rule 9)."""
+        """Whether the supervisor can stop waiting for a slot: it has ended or, after Ctrl-C, it only waits for a
+        cluster without a leader to remove its job."""
         return slot.over or (slot.returned and self._is_interrupted and not self._core.copy.has_leader)
 
     def _enforce_time_limit(self) -> float | None:
-        """End the jobs that have run out of time, and report handlers that run on (rule 8). Returns the seconds until
+        """End the jobs that have run out of time, and report handlers that keep running. Returns the seconds until
         the next check, or None if the queue has no time limit."""
         if not (limit_ms := self._queue._spec.limit_ms):
             return None
         now = self._core.copy.clock()
-        pause = min(limit_ms / 1000, STUCK_AFTER)  # no job that begins during the pause is overdue before its end
+        pause = min(limit_ms / 1000, STUCK_AFTER)  # so a job that begins meanwhile can't be overdue before the check
         for slot in self._slots:
             if (call := slot.call) is None or call.is_stuck:
                 continue
@@ -491,7 +502,7 @@ class BaseWorker(Unpicklable):
         raise NotImplementedError
 
     def _drop_unused(self) -> Steps[None]:
-        """Withdraw the requests that have been answered, and that their slots don't use in time (rule 5)."""
+        """Give back the jobs that were requested in advance, and that their slots don't start within `AHEAD_FOR`."""
         answered = [(slot, each) for slot in self._slots for each in list(slot.ahead) if each.state is not ASKED]
         yield from self._until(lambda: self._stopping, AHEAD_FOR)
         for slot, request in answered:
@@ -517,7 +528,9 @@ class BaseWorker(Unpicklable):
         with suppress(ReplidictError):
             if had_jobs or self._core.copy.status().leader is not None:
                 write = self._supervisor.write(NOTHING, seconds)  # writes are applied in order
-                yield from while_led(self._core.copy, write) if self._is_interrupted else write
+                if self._is_interrupted:
+                    write = while_led(self._core.copy, write)
+                yield from write
             return
         if had_jobs:
             logger.warning(
@@ -591,7 +604,7 @@ class Worker(BaseWorker):
         self.stop()
 
     def _start(self) -> Self:
-        self._core.run(self._launch)  # a simulated dict refuses this
+        self._core.run(self._launch)  # through `run`, so that a simulated dict raises an error instead
         return self
 
     def _launch(self, waiter: Waiter) -> Steps[None]:
@@ -602,7 +615,7 @@ class Worker(BaseWorker):
         """Run until a signal arrives. Raises the error that has ended the worker, if any."""
         with on_stop_signal(self._on_signal), self:
             self._start()._await_end()
-            time.sleep(self._until_copy_arrives)
+            time.sleep(self._duplicate_signal_wait)
         if self._error is not None:
             raise self._error
 
@@ -611,6 +624,7 @@ class Worker(BaseWorker):
             pass
 
     def _supervise(self) -> None:
+        """Start a thread for each slot, and later stop them. Runs in the supervisor's thread."""
         waiter = self._supervisor
         assert isinstance(waiter, ThreadWaiter)
         try:
@@ -648,6 +662,8 @@ class Worker(BaseWorker):
             self._log_failure(slot, job, error)
 
     def _call(self, slot: Slot, job: object) -> object:
+        """Call the handler. If a stop signal has killed its child process, wait briefly for this process to handle that
+        signal too, so that the attempt doesn't count."""
         try:
             return self._handler(job)
         except CalledProcessError as error:

@@ -526,7 +526,7 @@ async def test_one_leads(tmp_path: Path) -> None:
 
         async with one.run_as_leader("work", work("one")) as first:
             await until(lambda: leading == ["one", "one ends", "one"], "it is tried again")
-            assert first.is_leader and "leads" in repr(first) and isinstance(first.error, OSError)
+            assert first.is_leader and ", leader>" in repr(first) and isinstance(first.error, OSError)
             leader = one.leader("work")
             assert leader is not None
             async with two.run_as_leader("work", work("two")) as second:
@@ -536,7 +536,7 @@ async def test_one_leads(tmp_path: Path) -> None:
                 await until(lambda: sorted(leading[3:]) == ["one ends", "two"], "it was lost, and is led elsewhere")
                 await until(lambda: second.is_leader and not first.is_leader, "and both know")
             await until(lambda: leading[5:] == ["two ends", "one"], "it comes back")
-        assert leading[7:] == ["one ends"] and "over" in repr(first)
+        assert leading[7:] == ["one ends"] and "stopped" in repr(first)
         done = one.run_as_leader("work", lambda held: asyncio.sleep(0))
         await done.wait()
         assert done.error is None and one.locks() == ()

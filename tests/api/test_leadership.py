@@ -33,7 +33,7 @@ async def cancel_the_own_task(held):
 
 def test_an_exit_ends_the_candidate_with_a_message(d, caplog):
     candidate = d.run_as_leader("work", lambda held: sys.exit(3))
-    wait_until(lambda: "over" in repr(candidate), "it has ended")
+    wait_until(lambda: "stopped" in repr(candidate), "it has ended")
     assert "sys.exit(3). That ends only its thread" in caplog.text
     assert isinstance(candidate.error.__cause__, SystemExit) and not d.locks()
 
@@ -57,7 +57,7 @@ def test_an_exit_of_a_coroutine_ends_the_event_loop_with_a_message(d, caplog):
 def test_a_cancellation_in_a_thread_is_a_failure(d, caplog):
     candidate = d.run_as_leader("work", lambda held: asyncio.run(await_a_cancelled_task(held)))
     wait_until(lambda: "failed" in caplog.text and not d.locks(), "it has failed")
-    assert isinstance(candidate.error.__cause__, asyncio.CancelledError) and "stands" in repr(candidate)
+    assert isinstance(candidate.error.__cause__, asyncio.CancelledError) and "candidate" in repr(candidate)
     candidate.stop()
 
 
@@ -66,7 +66,7 @@ def test_a_cancellation_in_a_thread_is_a_failure(d, caplog):
 async def test_a_cancellation_that_the_candidate_has_not_caused_is_a_failure(d, work, caplog):
     async with d.aio.run_as_leader("work", work) as candidate:
         await until(lambda: candidate.error is not None and not d.locks(), "it has failed")
-        assert isinstance(candidate.error.__cause__, asyncio.CancelledError) and "stands" in repr(candidate)
+        assert isinstance(candidate.error.__cause__, asyncio.CancelledError) and "candidate" in repr(candidate)
     assert caplog.text.count("although the lock is still held") == 1
 
 

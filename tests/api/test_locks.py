@@ -507,7 +507,7 @@ def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFix
             d.close()
         with pytest.raises(ClosedError):
             waiting.result(60)
-    wait_until(lambda: "over" in repr(candidate), "it stands no more")
+    wait_until(lambda: "stopped" in repr(candidate), "it has stopped")
     assert candidate.error is None and "ERROR" not in caplog.text
     for call in (d.locks, lambda: d.lock("x").acquire(), lambda: d.run_as_leader("x", print), lambda: d.leader("y")):
         with pytest.raises(ClosedError):

@@ -404,7 +404,7 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
             assert [next(entries).number, next(entries).number] == [4, 5]
         with pytest.raises(HistoryLost, match=r"entry [46] .* was removed before"):
             next(entries)
-    with stream.follow(after=500) as entries, pytest.raises(HistoryLost, match="never had an entry 500"):
+    with stream.follow(after=500) as entries, pytest.raises(HistoryLost, match="after entry 500: its last"):
         next(entries)
 
 

@@ -231,7 +231,7 @@ def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
         clock.minute = 1
         wait_for_jobs(d, "job")
     assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [SystemExit, EncodingError]
-    assert "To end the schedule, call close()" in caplog.text
+    assert "To end it, call close()" in caplog.text
 
 
 def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):

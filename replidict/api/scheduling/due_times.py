@@ -1,5 +1,8 @@
-"""`DueTimes`: when a schedule is due. All times here are in UTC, because Python compares two times of the same zone by
-what its clocks show, which is wrong when daylight saving time ends."""
+"""`DueTimes`: when a schedule is due.
+
+All times here are in UTC. Python compares two times of the same zone by their local readings, which gives the wrong
+order when daylight saving time ends.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,11 @@ class DueTimes:
         while (first := self.after(found or after)) <= until:
             middle = first + (limit - first) / 2
             later = self.after(middle)
-            found, limit = (later, limit) if later <= until else (first, middle)
+            if later <= until:
+                found = later
+            else:  # nothing is due after the middle
+                found = first
+                limit = middle
         return found
 
 

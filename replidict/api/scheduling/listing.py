@@ -1,4 +1,8 @@
-"""`TypedListing`: lists the keys of a view with `type=` without the records of schedules, which fit no such type."""
+"""Hides the records of schedules from views with `type=`.
+
+A schedule stores its record under its queue's prefix. A view with a type can't decode that value, so its listings leave
+the key out.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ KEYS_PER_QUERY = 100
 
 
 def is_hidden(codec: ValueCodec, key: object, data: bytes | None) -> bool:
-    """Whether a view leaves out this key. The value must be a record, because a program's key may look the same."""
+    """Whether a view leaves out this key. The value is checked too, because a program's key may look like a
+    record's."""
     if codec.converter is None or type(key) is not str or FOLDER not in key:
         return False
     return decode_record(data or b"", codec.codec) is not None
@@ -55,7 +60,7 @@ def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Ro
 
 
 class TypedListing:
-    """The methods of `Keyspace` that list all keys."""
+    """Like `Keyspace.items` and `Keyspace.count`, but without the records of schedules."""
 
     def __init__(self, keyspace: Keyspace, codec: ValueCodec) -> None:
         self._keyspace = keyspace
@@ -70,18 +75,21 @@ class TypedListing:
         return _without(items, hidden)
 
     def _like_records_in(self, part: FrozenPart) -> list[str]:
-        """Like `_like_records`, but without listing the part. A record that is gone now has changed since."""
+        """Like `_like_records`, but without iterating over all keys of the part. A record that was in the part, and has
+        been deleted since, is among its changed keys."""
         candidates = [*self._keyspace.copied_keys_containing(FOLDER), *part.changed_keys()]
         return [key for key in candidates if FOLDER in key and key in part]
 
     def count(self) -> int:
         """Return the number of keys."""
         keyspace = self._keyspace
-        if not (count := keyspace.count()):
+        count = keyspace.count()
+        if not count:
             return 0
-        if keyspace.lists(keyspace.prefix):
-            found = [(key, item) for key in keyspace.copied_keys_containing(FOLDER) if (item := keyspace.find(key))]
-        else:
+        if keyspace.lists(keyspace.prefix):  # the keys are copied
+            candidates = [(key, keyspace.find(key)) for key in keyspace.copied_keys_containing(FOLDER)]
+            found = [(key, item) for key, item in candidates if item is not None]
+        else:  # ask the node for the records of each queue, unless listing all keys is cheaper
             queues = keyspace.ask(CountJobs(pack_text(keyspace.prefix), nested=True)).job_counts
             if count < KEYS_PER_QUERY * (len(queues) - 1):
                 return len(self.items(values=False))

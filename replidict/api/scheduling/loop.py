@@ -7,8 +7,8 @@ Rules:
 2. Before a job is put, the record is read linearizably, and only then the clock. So a process that waits out an outage
    puts the latest time, not the one at which the outage began.
 3. Timers don't notice that the wall clock was set, or that the machine was suspended. So no sleep is longer than `NAP`.
-4. The planner remembers nothing until the record was read linearizably. A copy that has missed a deploy may still have
-   this process's definition, and the times since then would look like missed ones.
+4. The planner keeps no state until the record was read linearizably. A stale copy may still have this process's
+   definition although a deploy has replaced it, and the times since then would decision like missed ones.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from replidict.runtime.logging_thread import INTERVAL
 logger = logging.getLogger(__name__)
 
 NAP = 1.0
-"""How often the wall clock is read, in seconds (rule 3)."""
+"""The longest sleep, in seconds. Timers don't notice if the wall clock is set, so it must be read this often."""
 
 READ_EVERY = 10.0
 """How often the record is read while nothing is due, in seconds."""
@@ -55,7 +55,7 @@ SHORTEST_PAUSE = 0.1
 LONGEST_PAUSE = 30.0
 """The longest backoff, in seconds."""
 
-EXIT_HINT = ". Its function has called sys.exit(), which ends nothing here. To end the schedule, call close()"
+EXIT_HINT = ". Its function has called sys.exit(), which doesn't end the schedule. To end it, call close()"
 
 
 def record_key(prefix: str, name: str, options: Options) -> bytes:
@@ -78,7 +78,7 @@ def remove_records(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
         yield from waiter.write(Prepared(cmd.DeletePrefix(under), len(under)), seconds)
 
 
-class _Look(NamedTuple):
+class _Decision(NamedTuple):
     """A plan, and the record that it was made from."""
 
     plan: Plan
@@ -114,12 +114,12 @@ class ScheduleLoop:
         self._next = times.after(now)
         self._planner = Planner(times, now)
         encode_record(ScheduleRecord(times.text, now, self._next), codec)
-        self._look: _Look | None = None
+        self._decision: _Decision | None = None
         self._pause = 0.0
-        self._trouble: type[BaseException] | None = None  # the kind of the last error, until things work again
+        self._last_error_kind: type[BaseException] | None = None  # None once things work again
         self._quiet_until: dict[type[BaseException], float] = {}  # for each kind of error of the value's function
         self._is_ahead = False
-        self._has_caught_up = False  # rule 4
+        self._has_caught_up = False  # whether the record has been read linearizably
         self.stopping = False
         """Set this, and end the current wait, to make `until_due` return None."""
 
@@ -146,13 +146,13 @@ class ScheduleLoop:
             yield from adopting(waiter, self._prefix, True, self._seconds)
             yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
             for _ in range(TRIES):
-                look = yield from self._read(waiter, may_put=False)
-                if not look.changes_record or (yield from self._write(waiter, look)):
+                decision = yield from self._read(waiter, may_put=False)
+                if not decision.changes_record or (yield from self._write(waiter, decision)):
                     return
         except (NotCommitted, OutcomeUnknown, ReadTimeout) as error:
             if isinstance(error, AccessDenied) or self._copy.failure is not None:
                 raise
-            self._note_trouble(error)
+            self._note_error(error)
 
     def until_due(self, waiter: Waiter) -> Steps[datetime | None]:
         """Wait until a job must be put, and return its due time in the schedule's zone. Returns None if the schedule
@@ -161,20 +161,20 @@ class ScheduleLoop:
             yield from self._sleep(self._pause, self._times.after(self._now()))
         while not self._has_ended:
             try:
-                look = yield from self._read(waiter, linearizable=not self._has_caught_up)
-                if look.changes_record:
-                    look = yield from self._read(waiter, linearizable=True)
-                    self._look = look
-                if look.plan.due is not None:
-                    return look.plan.due.astimezone(self._times.zone)
-                if look.changes_record:
-                    yield from self._write(waiter, look)
+                decision = yield from self._read(waiter, linearizable=not self._has_caught_up)
+                if decision.changes_record:
+                    decision = yield from self._read(waiter, linearizable=True)
+                    self._decision = decision
+                if decision.plan.due is not None:
+                    return decision.plan.due.astimezone(self._times.zone)
+                if decision.changes_record:
+                    yield from self._write(waiter, decision)
                 else:
                     self._pause = 0.0
-                    self._trouble = None
-                    yield from self._sleep(READ_EVERY, look.plan.next)
+                    self._last_error_kind = None
+                    yield from self._sleep(READ_EVERY, decision.plan.next)
             except (ReplidictError, ValueError) as error:  # a rare cron expression may have no further time
-                self._note_trouble(error)
+                self._note_error(error)
                 yield from self._sleep(self._pause, self._times.after(self._now()))
         if not self.stopping:
             level = logging.INFO if type(self._copy.failure) is ClosedError else logging.WARNING
@@ -183,12 +183,12 @@ class ScheduleLoop:
 
     def put(self, waiter: Waiter, value: bytes) -> Steps[None]:
         """Put the job that `until_due` has asked for, unless another process has done so."""
-        assert self._look is not None
+        assert self._decision is not None
         try:
             if not self._has_ended:
-                yield from self._write(waiter, self._look, value)
+                yield from self._write(waiter, self._decision, value)
         except ReplidictError as error:
-            self._note_trouble(error)
+            self._note_error(error)
 
     def note_no_value(self, due: datetime, error: BaseException) -> None:
         """Log that the value of a job could not be made, once a minute for each kind of error. `until_due` will ask
@@ -201,10 +201,10 @@ class ScheduleLoop:
             )
         self._back_off()
 
-    def _note_trouble(self, error: Exception) -> None:
-        if type(error) is not self._trouble and not self._has_ended:
+    def _note_error(self, error: Exception) -> None:
+        if type(error) is not self._last_error_kind and not self._has_ended:
             logger.warning("%s can't write now, and keeps trying: %s", self.label, error)
-        self._trouble = type(error)
+        self._last_error_kind = type(error)
         self._back_off()
 
     def _back_off(self) -> None:
@@ -219,11 +219,14 @@ class ScheduleLoop:
                 return
             yield min(left, NAP)
 
-    def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Look]:
-        row = next(iter((yield from asking(waiter, Find([self._key]), self._seconds, linearizable)).rows), None)
+    def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Decision]:
+        """Read the record, and plan what to do now. Warns once if the record is in the future."""
+        answer = yield from asking(waiter, Find([self._key]), self._seconds, linearizable)
+        row = answer.rows[0] if answer.rows else None
         stored = None if row is None else decode_record(row.value, self._codec)
         now = self._now()
         self._has_caught_up |= linearizable
+        # The record may be stale before the first linearizable read, so plan with a throwaway copy of the planner.
         planner = self._planner if self._has_caught_up else duplicate(self._planner)
         plan = planner.plan(stored, now, may_put=may_put)
         self._next = plan.next
@@ -235,21 +238,21 @@ class ScheduleLoop:
                 "due at %s. If that is too late, correct the clocks, and call unschedule() to reset the schedule",
                 self.label, plan.record.last, now, plan.next,
             )  # fmt: skip
-        return _Look(plan, None if row is None else row.revision, plan.record != stored)
+        return _Decision(plan, None if row is None else row.revision, plan.record != stored)
 
-    def _write(self, waiter: Waiter, look: _Look, value: bytes | None = None) -> Steps[bool]:
-        """Write the planned record, and put a job if there is a `value` (rule 1). Returns False after a conflict."""
-        data = encode_record(look.plan.record, self._codec)
+    def _write(self, waiter: Waiter, decision: _Decision, value: bytes | None = None) -> Steps[bool]:
+        """Write the planned record, and in the same transaction put a job if there is a `value`. Returns False if the
+        record has changed since it was read."""
+        data = encode_record(decision.plan.record, self._codec)
         writes: list[cmd.Write] = [cmd.Put(self._key, data)]
         if value is not None:
             writes.append(cmd.Enqueue(replace(self._job, value=value)))
         yield from adopting(waiter, self._prefix, True, self._seconds)
         size = 4 * len(self._key) + len(data) + len(value or b"") + 64
-        result = yield from waiter.write(
-            Prepared(cmd.Transact([(self._key, look.revision)], writes), size), self._seconds
-        )
+        transaction = cmd.Transact([(self._key, decision.revision)], writes)
+        result = yield from waiter.write(Prepared(transaction, size), self._seconds)
         self._pause = 0.0
-        self._trouble = None
+        self._last_error_kind = None
         if isinstance(result, int):
-            self._planner.note(look.plan.record)
+            self._planner.note(decision.plan.record)
         return isinstance(result, int)

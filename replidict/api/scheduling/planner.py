@@ -1,18 +1,18 @@
-"""`Planner`: decides from a schedule's record and the time whether a job is due, and what the record becomes. It reads
-no clock, and does no I/O.
+"""`Planner`: decides from a schedule's record and the current time whether a job is due, and how to update the record.
+It reads no clock, and does no I/O. A *definition* is a cron expression with its zone, or an interval.
 
 Rules:
 
-1. A due time puts a job only if it is later than the record's `last`, which it then becomes. Of several such times,
-   only the latest puts a job.
-2. A definition has no due times before it was first opened. The record remembers that moment across restarts.
-3. During a deploy, the old and the new definition both put their times, under rule 1. A process writes its definition
-   into the record once, on opening. It does so again only if nobody follows the definition that is there.
-4. A clock that was far ahead leaves `last` in the future, which would silence the schedule. So the record also has the
-   period that was skipped to get there. A process whose clock is in that period applies rule 1 to the period's start.
+1. A job is put only for a due time that is later than the record's `last`, which is then set to that time. If several
+   such times have passed, a job is put only for the latest.
+2. A definition has no due times before it was first opened. The record stores that moment as `since`.
+3. During a deploy, jobs are put for both the old and the new definition, under rule 1. A process writes its definition
+   into the record once, on opening. It does so again only if no process follows the stored definition any more.
+4. A clock that was far ahead leaves `last` in the future, which would stop the schedule. So the record also stores the
+   period that was skipped. A process whose clock is in that period uses the period's start in place of `last`.
 5. If the record is removed or reverted, a running process writes back the one that it saw last, unless that one
    came from a wrong clock. So removing the record repairs the schedule.
-6. A clock that has not been set can't say when a definition was first opened. Any clock that has been set overrules it.
+6. If `since` comes from a clock that had not been set, the time of any clock that has been set replaces it.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from replidict.api.scheduling.records import ScheduleRecord
 from replidict.runtime.wall_times import SCHEDULE_TOLERANCE, is_impossible, is_unset
 
 SKEW = timedelta(seconds=SCHEDULE_TOLERANCE)
-"""If two clocks differ by more than this, one of them is taken to be wrong (rule 4)."""
+"""If two clocks differ by more than this, one of them is taken to be wrong."""
 
 ABANDONED = timedelta(minutes=1)
-"""If the next time of a definition is overdue by this much, nobody follows it any more (rule 3)."""
+"""If the next time of a definition is overdue by this much, nobody follows it any more."""
 
 
 class Plan(NamedTuple):
@@ -54,7 +54,7 @@ class Planner:
         self._is_announced = False  # whether the record has had this process's definition
 
     def note(self, stored: ScheduleRecord) -> None:
-        """Learn from a record that was read or written."""
+        """Remember a record that was read or written, and when its definition was first opened."""
         if self._seen is None or (stored.last or EPOCH) >= (self._seen.last or EPOCH):
             self._seen = stored
         if stored.when == self._times.text:
@@ -73,32 +73,39 @@ class Planner:
         if _is_wrong(self._since, now):
             self._since = now
         record = self._seen
-        last, skipped = (None, None) if record is None else (record.last, record.skipped)
+        last = None if record is None else record.last
+        skipped = None if record is None else record.skipped
+        # If the present is in the skipped period, `last` came from a clock that was ahead, and is ignored.
         period = skipped if skipped is not None and skipped[0] <= now < skipped[1] else None
-        done = max(self._since, (last or EPOCH) if period is None else period[0])
+        last_handled = (last or EPOCH) if period is None else period[0]
+        done = max(self._since, last_handled)  # no job is put for a time up to this one
         due = times.latest(done, now) if may_put else None
         if due is not None and period is not None:
-            skipped = due, period[1]
+            skipped = due, period[1]  # progress is recorded by shortening the period
         elif due is not None:
-            if times.after(last or EPOCH) < due - SKEW:
+            has_skipped_times = times.after(last or EPOCH) < due - SKEW
+            if has_skipped_times:
                 skipped = last or EPOCH, due - SKEW
             last = due
         following = times.after(due or done)
         if period is not None and last is not None and following >= period[1]:
-            following = times.after(last)
-        if record is None or self._describes(record, now, done, due):
+            following = times.after(last)  # the period is used up
+        if record is None or self._should_write_definition(record, now, done, due):
             return Plan(ScheduleRecord(times.text, self._since, following, last, skipped), due, following)
         return Plan(replace(record, last=last, skipped=skipped), due, following)
 
     def _notice_reset(self, stored: ScheduleRecord | None, now: datetime) -> None:
-        """If a record from a wrong clock was removed, forget it, and begin after the times that are done (rule 5)."""
+        """If a record from a wrong clock was removed, forget it instead of writing it back. The schedule then continues
+        after the times that were really handled."""
         seen = self._seen
         if seen is not None and is_ahead(seen, now) and (stored is None or not is_ahead(stored, now)):
             self._seen = None
             self._since = max(self._since, now if seen.skipped is None else min(now, seen.skipped[0]))
 
-    def _describes(self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None) -> bool:
-        """Whether this process should write its definition and its next time into the record (rule 3)."""
+    def _should_write_definition(
+        self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None
+    ) -> bool:
+        """Whether this process should write its definition and its next time into the record."""
         if record.when == self._times.text:
             return due is not None or record.next <= done or _is_wrong(record.since, now)
         return not self._is_announced or record.next < now - ABANDONED
@@ -109,7 +116,7 @@ def _is_unset(stored: datetime, now: datetime) -> bool:
 
 
 def _is_wrong(since: datetime, now: datetime) -> bool:
-    """Whether the moment at which a definition was first opened must be replaced (rule 6)."""
+    """Whether `since` can't be right, because it is in the future or comes from a clock that had not been set."""
     return is_impossible(since.timestamp(), now.timestamp(), SCHEDULE_TOLERANCE)
 
 
