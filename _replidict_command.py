@@ -1,7 +1,7 @@
 """Starts the `replidict` command quickly.
 
-`import replidict` loads the whole API and the node, which would make a short command such as `get` take half as long
-again. So this module is beside the package, and puts off running the package's `__init__` until a public name is used.
+`import replidict` loads the whole API and the node, which would make a short command such as `get` take 50% longer.
+So this module is outside the package, and defers running the package's `__init__` until a public name is used.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from importlib.util import find_spec, module_from_spec
 
 
 def _import_package_lazily() -> None:
-    """Do what `importlib.util.LazyLoader` does, which would load the package as soon as a submodule is imported."""
+    """Put the package into `sys.modules` without running its `__init__`. `importlib.util.LazyLoader` is no use here,
+    because it loads the package as soon as a submodule is imported."""
     spec = find_spec("replidict")
     assert spec is not None and spec.loader is not None
     loader = spec.loader

@@ -1,4 +1,4 @@
-"""Tells kombu about `replidict://`.
+"""Registers the URL scheme `replidict://` with kombu.
 
 kombu has no entry point for transports, so this is registered as a serializer that has no encoder and no decoder.
 Every Celery program imports this module, which is why it is outside the package.

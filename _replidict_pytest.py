@@ -1,7 +1,7 @@
 """The pytest fixtures, registered by the entry point `pytest11`.
 
-This module is beside the package because pytest loads it in each run, and to import anything of `replidict` loads most
-of it.
+This module is outside the package because pytest loads it in every run, and importing any part of `replidict` loads
+most of the package.
 """
 
 from __future__ import annotations

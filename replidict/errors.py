@@ -16,8 +16,6 @@ from typing_extensions import override
 
 # -- errors -----------------------------------------------------------------------------------------------------------
 #
-# The exceptions of this package.
-#
 #     ReplidictError
 #     +-- NotCommitted                      the write was not applied, and never will be
 #     |   +-- RemovedError (ClosedError)    this node was removed, or its cluster was recovered elsewhere
@@ -49,7 +47,7 @@ class ReplidictError(Exception):
 class NotCommitted(ReplidictError):
     """The write was not applied and never will be, for instance because there is no leader.
 
-    It is safe to try again. But of the subclasses, only `TransactionConflict` goes away without another remedy.
+    It is safe to try again. But of the subclasses, only `TransactionConflict` can be cured by a retry alone.
     """
 
 
@@ -247,13 +245,13 @@ class LostChangeWarning(UserWarning):
 
 # -- internal subclasses ----------------------------------------------------------------------------------------------
 #
-# These tell the package's own code why something failed, so that it never has to search a message. Programs catch their
+# The package's own code uses these to find out why something failed, without searching a message. Programs catch their
 # public base classes.
 
 
 class _Internal(type):
-    """Makes a subclass look like its first base in tracebacks, messages and the results of writes. Their reader may
-    run an earlier release, which lacks the subclass."""
+    """Gives a subclass the name of its first base, so that tracebacks, messages and the results of writes show that
+    name. They may be read by an earlier release, which lacks the subclass."""
 
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> None:
         super().__init__(name, bases, namespace)
@@ -306,7 +304,7 @@ class NoCredentials(SecurityError, metaclass=_Internal):
 
 class DamagedStorageError(StorageError, metaclass=_Internal):
     """A node's own files show that they are damaged: a checksum is wrong, the database can't be read, the write-ahead
-    log is lost, or the database is behind its mark.
+    log is lost, or the database is behind its high-water mark.
 
     It is not raised for a failing or full disk, missing permissions, a newer release's file or a copied directory.
     """
@@ -368,12 +366,12 @@ def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:
     """Return the error for a call that would block a node's thread while waiting for a node. This could deadlock,
     because the node being waited for may need that thread.
 
-    The message begins with `what`, which tells the user what was not done.
+    The message begins with `what`, which says what was not done.
     """
     return kind(
-        f"{what}: this was called in the thread of a node, which can't wait for itself, nor for others that need it. A "
-        "codec, a finalizer (__del__) or the callback of a weak reference may run there: there it can read this node's "
-        "own copy, call submit(), or hand the work to another thread"
+        f"{what}: this was called in the thread of a node, where waiting could deadlock. A codec, a finalizer "
+        "(__del__) or a weakref callback may run in that thread. Such code can read this node's own copy, call "
+        "submit(), or hand the work to another thread"
     )
 
 
@@ -385,7 +383,7 @@ def raise_copy(error: ReplidictError) -> NoReturn:
 # -- exceptions of signal handlers ------------------------------------------------------------------------------------
 #
 # A signal handler may raise an exception in the middle of any call, as Celery's soft time limit does. It may have any
-# class, so only its traceback tells it from the error of a codec or a socket. Code that runs in a caller's thread uses
+# class, so only its traceback distinguishes it from the error of a codec or a socket. Code in a caller's thread uses
 # these functions before it drops or wraps an exception.
 
 
@@ -406,8 +404,10 @@ def from_signal(error: BaseException | None) -> BaseException | None:
 
 
 def _is_handler(frame: FrameType, caller: FrameType) -> bool:
-    """A handler is recognized by its arguments: a number, and the frame that it has interrupted. It may no longer be
-    installed."""
+    """Whether `frame` belongs to a signal handler that has interrupted `caller`.
+
+    The handler may no longer be installed, so it is recognized by its arguments: a number, followed by `caller`.
+    """
     code = frame.f_code
     variables = frame.f_locals
     names = code.co_varnames[: code.co_argcount + bool(code.co_flags & _CO_VARARGS)]
@@ -415,7 +415,7 @@ def _is_handler(frame: FrameType, caller: FrameType) -> bool:
         return any(getattr(signal.getsignal(each), "__code__", None) is code for each in signal.valid_signals())
     arguments = [variables[name] for name in names]
     if code.co_flags & _CO_VARARGS and type(arguments[-1]) is tuple:
-        arguments += arguments.pop()
+        arguments += arguments.pop()  # flatten `*args`
     return any(isinstance(number, int) and each is caller for number, each in pairwise(arguments))
 
 
@@ -432,7 +432,7 @@ def reraise_signal() -> None:
 
 
 class ignoring(suppress):
-    """Like `contextlib.suppress`, but the exception of a signal handler passes."""
+    """Like `contextlib.suppress`, but never suppresses an exception that a signal handler has raised."""
 
     @override
     def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:

@@ -186,23 +186,22 @@ class Options:
             value = getattr(self, field.name)
             expected = _TYPES.get(str(field.type), (str,))
             if float in expected:  # all of these are seconds
-                object.__setattr__(self, field.name, value := as_seconds(value))
+                value = as_seconds(value)
+                object.__setattr__(self, field.name, value)
             if not isinstance(value, expected) or (isinstance(value, bool) and bool not in expected):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
             may_be_zero = field.name in MAY_BE_ZERO
             wanted = "0 or a positive" if may_be_zero else "a positive"
-            if (
-                isinstance(value, int | float)
-                and not isinstance(value, bool)
-                and not (0 < value < 2**40 or (may_be_zero and value == 0))
-            ):
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                continue
+            if not (0 < value < 2**40 or (may_be_zero and value == 0)):
                 raise ValueError(f"Options({field.name}={brief(value)}): must be {wanted} number below 2**40")
         if self.durability not in ("fsync", "process"):
             raise ValueError(f"Options(durability={brief(self.durability)}): must be 'fsync' or 'process'")
         if self.election_timeout < 3 * self.heartbeat:
             raise ValueError(
                 f"Options(election_timeout={self.election_timeout}): must be at least 3 heartbeats "
-                f"(heartbeat={self.heartbeat}), or a single late one would end a leadership"
+                f"(heartbeat={self.heartbeat}), or one late heartbeat would start an election"
             )
         if self.switch_interval is not None and self.switch_interval < SHORTEST_SWITCH_INTERVAL:
             raise ValueError(f"Options(switch_interval={self.switch_interval}): must be at least a microsecond")
@@ -218,7 +217,8 @@ class Options:
         self._warn_of_short_retention()
 
     def _warn_of_short_retention(self) -> None:
-        """Beside `snapshot_retain=3`, a small `int` is easily taken for days or snapshots, and the slip loses data."""
+        """Warn of a small `archive_retain`. It is in seconds, but is easily mistaken for days or a number of snapshots,
+        and that mistake loses history."""
         number = self.archive_retain
         if isinstance(number, int) and 0 < number <= 365:
             warnings.warn(
@@ -243,7 +243,8 @@ def parse_size(text: str) -> int:
     if found is None:
         raise ValueError(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
     whole, fraction, unit, binary = found.groups("")
-    return int(int(whole + fraction) * (1024 if binary else 1000) ** " kmgt".index(unit) // 10 ** len(fraction))
+    unit_bytes: int = (1024 if binary else 1000) ** " kmgt".index(unit)
+    return int(int(whole + fraction) * unit_bytes // 10 ** len(fraction))  # in integers, which don't round
 
 
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
@@ -282,8 +283,8 @@ _MISTAKEN_UNITS: dict[str, tuple[str, Callable[[float], bool]]] = {
 
 
 def warn_of_missing_unit(name: str, text: str) -> None:
-    """Warn of a bare number that was probably meant in another unit. Released programs may mean what it says, so it
-    is not refused."""
+    """Warn of a bare number that was probably meant in another unit. It is not refused, because existing programs may
+    really mean seconds or bytes."""
     number = text.strip()
     if name not in _MISTAKEN_UNITS or not re.fullmatch(r"\d*\.?\d+", number):
         return

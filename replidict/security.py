@@ -15,8 +15,8 @@ What each mode provides:
 
 - `tls`: privacy, authentication and forward secrecy. Both sides have certificates, which must be signed by `ca` and
   match the node's address.
-- `secret`: the same, with a throwaway certificate that the proof of the secret covers. The holder of a token is in
-  this mode, whatever the mode of the nodes is.
+- `secret`: the same, with a throwaway certificate. Each side proves that it knows the secret, and the proof covers that
+  certificate. A program with an access token always uses this mode, whatever the mode of the nodes is.
 - `plain`: neither authentication nor privacy. Every user of this machine is trusted. With `insecure=True`, so is
   everyone who can reach the port.
 """
@@ -108,7 +108,7 @@ class TLS:
     def __post_init__(self) -> None:
         names = tuple(self.names)  # first, because an iterator can be read only once
         if isinstance(self.names, str) or not all(isinstance(name, str) and name for name in names):
-            raise ValueError(f"TLS(names={brief(self.names)}): must hold names, e.g. ('replidict.example',)")
+            raise ValueError(f"TLS(names={brief(self.names)}): must hold names, such as ('replidict.example',)")
         object.__setattr__(self, "names", names)
         for name in ("cert", "key", "ca"):
             if isinstance(path := getattr(self, name), str | os.PathLike):
@@ -222,11 +222,11 @@ class Security:
         if ends is None or now < self._silent_until or ends - time.time() > 7 * DAY:
             return
         self._silent_until = now + DAY
+        verb = "expires" if ends > time.time() else "expired"
+        date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(ends))
         logger.warning(
-            "%s: the certificate of this node %s on %s UTC, and no other node accepts it from then on: put a new one "
-            "in place of %s",
-            address, "ends" if ends > time.time() else "has ended", time.strftime("%Y-%m-%d %H:%M", time.gmtime(ends)),
-            self.tls.cert if self.tls is not None else "it",
+            "%s: the certificate of this node %s on %s UTC, and no other node accepts it from then on: replace %s",
+            address, verb, date, self.tls.cert if self.tls is not None else "it",
         )  # fmt: skip
 
     @property
@@ -275,7 +275,7 @@ def _token_in(text: object) -> Token:
 
 
 def _typed_secret(saved: bytes) -> bytes:
-    """Return a secret without the traces of its file's encoding, unless too little would be left of it."""
+    """Return a secret without its file's byte order mark and encoding, unless that would make it too short."""
     typed = as_typed(saved)
     return typed if len(typed) >= SECRET_MIN_BYTES else saved
 
@@ -371,14 +371,14 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     elif host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif "," in host:
-        problem = "these are several, and one is wanted here"
+        problem = "give only one address here"
     elif ":" in host:
         problem = "an IPv6 address goes in brackets"
     host = _one_spelling(host)
     if not host or not host.isprintable() or any(char.isspace() or char in "[]/" for char in host):
         problem = problem or "it must begin with a host name or IP address"
     elif not to_listen and _is_unspecified(host):
-        problem = "it must be one that the peers can call; all addresses at once are for listen="
+        problem = "only listen= takes a wildcard address. Give one that the peers can reach"
     if problem:
         shown = re.sub(r"://.*[?@].*", "://...", address)  # a URL may have credentials
         raise ReplidictError(f"bad address {shown!r}: {problem}, as in '10.0.0.1:7400' or '[::1]:7400'")
@@ -386,6 +386,7 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
 
 
 def _one_spelling(host: str) -> str:
+    """Return a host name or IP address in normalized form."""
     ip = _ip(host)
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         return f"::ffff:{ip.ipv4_mapped}"  # as Python 3.13 writes it; earlier releases use hexadecimal
@@ -557,7 +558,7 @@ def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLC
         named = certificate_is_for(called.getpeercert() or {}, host, tls.names)
     except (ssl.SSLError, ValueError) as error:  # `ValueError`: a name in the certificate is not valid text
         raise SecurityError(
-            f"TLS(cert={tls.cert!r}): the other nodes would refuse it: {error}: it must be valid now, for servers and "
+            f"TLS(cert={tls.cert!r}): the other nodes would refuse it: {error}. It must be valid now, for servers and "
             f"clients, and signed by ca={tls.ca!r}"
         ) from error
     if not named:
@@ -594,9 +595,9 @@ _MISREAD_MARKS = tuple(mark.decode("latin-1") for mark in (codecs.BOM_UTF8, code
 
 
 def read_secret(file: Path) -> bytes:
-    """Return the secret in a file without surrounding whitespace, or nothing if the file is blank. Raises `OSError`.
+    """Return the secret in a file without surrounding whitespace, or `b""` if the file is blank. Raises `OSError`.
 
-    The encoding is kept, because nodes before 0.7.0 take it for a part of the secret.
+    The byte order mark and the encoding are kept, because nodes before 0.7.0 treat them as part of the secret.
     """
     data = file.read_bytes()
     if not as_typed(data):

@@ -182,7 +182,7 @@ class Status:
 
     waiting_for: str | None = None
     """What this node is waiting for, or None if it has a working leader, has stopped or is read-only. A member names
-    the other members, and what it last heard of each. Until a node with `discover` has founded or joined a cluster, it
+    the other members, and what it last heard of each. Until a node with `discover` has created or joined a cluster, it
     is a follower without peers, and its `cluster_id` is empty."""
 
     level_waits_for: str | None = None
@@ -195,9 +195,9 @@ class Status:
     and a standby counts only once it votes. It is 0 while this node has no leader."""
 
     other_cluster: tuple[str, ...] = ()
-    """Normally empty. The addresses at which this node has recently met a second cluster: one that `discover` has led
-    to, or another history of founders that were started with empty directories. The two share no writes, and an
-    operator has to choose one. A node that is not a member yet lists the addresses of both."""
+    """Normally empty. The addresses at which this node has recently met a second cluster: one that `discover` has
+    found, or one that founders have created after they were started with empty directories. The two share no writes,
+    and an operator has to choose one. A node that is not a member yet lists the addresses of both."""
 
     zone: str | None = None
     """The `zone` with which this node was opened."""
@@ -364,7 +364,7 @@ class Member:
     None for the leader itself, for a member that it has no connection to, and if no leader has reported it."""
 
 
-# Not a dataclass, because the garbage collector would stop the process to search a million of those.
+# Not a dataclass: there may be a million instances, and the garbage collector would pause the process to scan them.
 class Usage(msgspec.Struct, frozen=True, gc=False):
     """The keys with one prefix, and their size. Returned by `ReplicatedDict.usage`.
 
@@ -389,7 +389,7 @@ class ProgramInfo:
     """A connected or attached program, as `replidict clients` and the status page show it."""
 
     name: str
-    """The host, process id and program, as the program states them. For release 0.5.0, what its node can see."""
+    """The host, process id and name that the program reports. Release 0.5.0 reports none, so its node describes it."""
     node: str
     release: str
     token: str | None
@@ -407,5 +407,6 @@ Shown = TypeVar("Shown", Status, Member)
 
 
 def without_digest(shown: Shown) -> Shown:
-    """Return a status or a member for a token's holder. From two digests, it could work out a short value."""
+    """Return a status or a member without its digest, for the holder of an access token. From the digests before and
+    after a write, the holder could work out a short value that it may not read."""
     return replace(shown, digest="")

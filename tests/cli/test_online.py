@@ -234,7 +234,7 @@ def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -
     assert out(both, "backup", tmp_path / "nightly")
     refused = run(f"{one},{two}", "get", KEY)
     assert refused.exit_code == 6 and one in refused.stderr and two in refused.stderr
-    assert "several, and one is wanted" in run(nodes[0], "add", f"{one},{two}").stderr
+    assert "give only one address here" in run(nodes[0], "add", f"{one},{two}").stderr
 
 
 # -- the terminal and the shell -------------------------------------------------------------------------------------

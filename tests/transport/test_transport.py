@@ -68,9 +68,9 @@ def test_a_certificate_that_ends_soon(
         return len(warnings(caplog))
 
     assert [lines_after(hours) for hours in (23, 2, 22, 24)] == [0, 1, 1, 2]
-    assert "the certificate of this node ends on" in caplog.text
+    assert "the certificate of this node expires on" in caplog.text
     assert lines_after(8 * 24) == 10
-    assert "the certificate of this node has ended on" in caplog.text
+    assert "the certificate of this node expired on" in caplog.text
     net.certificates.issue("short", "127.0.0.1")
     security.read_certificates()
     assert lines_after(3 * 24) == 10
