@@ -333,8 +333,10 @@ def test_damage_on_the_followers_disk_is_never_read(
         if now == when:
             path = tmp_path / "f" / "incoming.snapshot"
             with path.open("r+b") as file:
-                file.seek(file.read().index(b"x" * 200))
-                file.write(b"y")
+                # Damage every value, because the first may be a leftover in the unused part of a page.
+                damaged = file.read().replace(b"x" * 200, b"y" * 200)
+                file.seek(0)
+                file.write(damaged)
 
     def load(path: Path, *rest: Any) -> Any:
         damage("before the check")
