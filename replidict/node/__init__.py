@@ -1,1 +1,1 @@
-"""Runs in a member of the cluster. `raft_node` is its copy of the dict, and `lifecycle` opens and closes it."""
+"""A member of the cluster. `raft_node` holds its copy of the dict, and `lifecycle` opens and closes it."""

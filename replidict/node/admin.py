@@ -7,7 +7,7 @@ Rules:
 2. `NotCommitted` means that the change was certainly not made. If an answer was lost, or this node stops while it waits
    for one, the error is `OutcomeUnknown`. A node that removes itself stops as well, but then the call returns normally.
 3. Members may have moved while this node had no leader, so an address is looked up for each request. Once a request may
-   have had an effect, the member is fixed: after its removal, the address might stand for another one.
+   have had an effect, the address is not looked up again: it might belong to another member by then.
 """
 
 from __future__ import annotations
@@ -68,9 +68,11 @@ class ClusterAdmin:
         self._repeat(change, seconds, lambda verdict, lost: verdict == "done" or (verdict == "absent" and lost))
 
     def _with_name(self, change: Change) -> Change | None:
-        """Return the change with the name of the member at its address, if there is one. Returns None if the leader has
-        yet to report where the members are. Raises `ReplidictError` if the leader would take the address for a member
-        that has moved."""
+        """Return the change with its address replaced by the name under which the engine knows that member.
+
+        Returns None if the leader has not reported the members' addresses yet. Raises `ReplidictError` if the member
+        that was at this address has moved.
+        """
         state = self._node.engine.state
         address = change.address
         if address is None or _is_join(change):  # the leader names a node that asks to join
@@ -107,22 +109,24 @@ class ClusterAdmin:
         def handed_over(verdict: Verdict, lost: bool) -> bool:
             nonlocal before
             before = before or state.leader
-            return state.leader is not None and (state.leader == state.member_at(to) if to else state.leader != before)
+            if state.leader is None:
+                return False
+            return state.leader == state.member_at(to) if to else state.leader != before
 
         self._repeat(TransferTo(to), seconds, handed_over)
 
-    def _repeat(self, change: Change, seconds: float, made: Callable[[Verdict, bool], bool]) -> None:
-        """Retry the request for a change until `made` returns True. `made` is called with the leader's most recent
-        verdict, and with a flag that says whether any request so far may have had an effect."""
+    def _repeat(self, change: Change, seconds: float, is_made: Callable[[Verdict, bool], bool]) -> None:
+        """Ask the leader for a change until `is_made` returns True. `is_made` gets the leader's latest verdict, and
+        whether any request so far may have had an effect."""
         deadline = clock() + seconds
-        lost = False
+        lost = False  # whether a request may have had an effect
         why = NO_LEADER
         answer = None
         named = None
 
         def request() -> Change | None:
             nonlocal named
-            if named is None or not lost:  # rule 3
+            if named is None or not lost:  # after a change, the address might belong to another member
                 named = self._with_name(change)
             return named
 
@@ -131,25 +135,20 @@ class ClusterAdmin:
             answer = self._ask_leader(change, request, deadline, lost, answer)
             verdict, why = answer or ("lost", why)
             lost = lost or verdict in ("lost", "done")
-            if made(verdict, lost):
+            if is_made(verdict, lost):
                 return
             if verdict in ("absent", "never"):
                 raise ReplidictError(self._explain(change, why))
             time.sleep(RETRY_PAUSE)
             # Check again, because leadership may have been transferred during the pause. Another request would make the
             # new leader transfer it once more.
-            if made(verdict, lost):
+            if is_made(verdict, lost):
                 return
             if clock() >= deadline:
                 break
         if lost:
-            raise OutcomeUnknown(
-                self._explain(
-                    change,
-                    f"it was not confirmed within {rounded(seconds)} s, so it may or may not be made, now or later",
-                )
-                + ": check the members, or ask again, which is safe"
-            )
+            why = f"it was not confirmed within {rounded(seconds)} s, so it may or may not be made, now or later"
+            raise OutcomeUnknown(f"{self._explain(change, why)}: check the members, or ask again, which is safe")
         if self._node.waiting_for is not None:
             why += f". Check {self._node.needed}"
         raise NotCommitted(self._explain(change, f"not made within {rounded(seconds)} s: {why}"))
@@ -157,7 +156,7 @@ class ClusterAdmin:
     def _explain(self, change: Change, why: str) -> str:
         """Return the text of an error, with the members' addresses in place of their names."""
         # The answer to a node that asks to join is about an address, not a name.
-        return f"{_named(change)}: {why if _is_join(change) else self._node.engine.state.with_addresses(why)}"
+        return f"{_describe(change)}: {why if _is_join(change) else self._node.engine.state.with_addresses(why)}"
 
     def _ask_leader(
         self,
@@ -167,10 +166,12 @@ class ClusterAdmin:
         lost: bool,
         previous: tuple[Verdict, str] | None,
     ) -> tuple[Verdict, str] | None:
-        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `request`
-        returns what to send for `change`, or None to wait for a leader. `lost` says whether an earlier request may have
-        had an effect (rule 2). If no time is left to ask again, the `previous` answer is returned, because it tells the
-        user more than a timeout would."""
+        """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time.
+
+        `request` returns the message to send, or None if there is no leader yet. `lost` says whether an earlier request
+        may have had an effect. If no time is left to ask again, the `previous` answer is returned, because it tells the
+        user more than a timeout would.
+        """
         engine = self._node.engine
         begun = False
 
@@ -185,8 +186,9 @@ class ClusterAdmin:
         try:
             return self._ask(ask, deadline)
         except (ClosedError, StorageError) as error:
-            leaves = isinstance(change, RemoveMember) and engine.state.member_at(change.address) == engine.state.address
-            if leaves and isinstance(error, RemovedError):
+            state = engine.state
+            removes_itself = isinstance(change, RemoveMember) and state.member_at(change.address) == state.address
+            if removes_itself and isinstance(error, RemovedError):
                 return "done", ""
             if not begun and not lost:
                 raise
@@ -284,7 +286,7 @@ class ClusterAdmin:
         except TimeoutError:
             reraise_signal()
             if begun.withdraw():
-                raise NotCommitted(f"{self._node.engine.address} is too busy to ask in time") from None
+                raise NotCommitted(f"{self._node.engine.address} was too busy to send the request in time") from None
         while not answered.wait(min(0.25, max(deadline - clock(), 0.0))):
             if clock() >= deadline or self._node.failure is not None:
                 break
@@ -298,7 +300,7 @@ def _is_join(change: Change) -> bool:
     return isinstance(change, AddMember) and change.node_id is not None
 
 
-def _named(change: Change) -> str:
+def _describe(change: Change) -> str:
     if isinstance(change, TransferTo):
         return f"handing over leadership to {change.address or 'any other voter'}"
     return f"{'adding' if isinstance(change, AddMember) else 'removing'} {change.address}"

@@ -1,19 +1,19 @@
-"""A member's share in `archive=`: whether it is the one that uploads, when it does, and how far the archive is behind.
+"""Decides which member uploads to the archive (`archive=`) and when, and tracks how far the archive is behind.
 
-`storage.archive.upload` decides what is uploaded. It is safe without these rules, which only avoid doing the work
-twice.
+`storage.archive.upload` decides what is uploaded. Any number of members could safely upload at once, so these rules
+only avoid doing the work twice.
 
 Rules:
 
 1. The leader uploads, and tells the others regularly how far the archive reaches (`Archived`). It stops telling them
    while its uploads fail or hang.
-2. Another member uploads only if neither the leader nor a member with a lower name has told it that for a while. So
+2. Another member uploads only if neither the leader nor a member with a lower name has sent `Archived` for a while. So
    uploads go on without a leader, or if the leader has no `archive=` or can't reach the archive.
 3. Only changes to the dict are worth an upload. Other entries, such as renewals of leases, go along with the next one.
 4. A new member may lack the entries that the archive needs next. It then uploads a snapshot, and announces the gap.
    The other members fill the gap from their local history, one after the other.
 5. Only a worker thread touches the archive. Nothing waits for it, except `finish`, and that only for a few seconds.
-6. If a request hangs, its worker is left behind, and a new one connects afresh. A late answer does no harm.
+6. If a request hangs, its worker is abandoned, and a new worker opens a new connection. A late answer does no harm.
 7. An archive that can't be listed, or has lost a file, counts as being behind, even if the dict is idle.
 8. `finish` also checks and prunes the archive, because a program may never run for long enough otherwise.
 """
@@ -44,15 +44,16 @@ from replidict.storage.archive.upload import Uploader
 
 logger = Logger(__name__)
 
-TICK = 0.02, 1.0  # the shortest and the longest time between two looks at the node, in seconds
+TICK = 0.02, 1.0  # the shortest and the longest interval at which the node is polled, in seconds
 RETRY_AFTER = 1.0  # the shortest pause after a failure, in seconds
 LATE_AFTER = 3.0  # a lag of two intervals and this many seconds is logged
-PENDING_MAX = 1000  # during a long outage, further changes are noted together with the last one
-GIVE_UP_AFTER = 4  # how many times as long as it may a request takes before it is given up; this doubles each time
+PENDING_MAX = 1000  # during a long outage, further changes are merged into the last pending one
+GIVE_UP_AFTER = 4  # a request is abandoned after this multiple of its allowed time; the multiple doubles each time
 FINISH_WITHIN = 5.0  # how long `close` waits for the last upload, in seconds
 
 INCIDENTAL_ROWS = ("clock", "lease:", "lock:", "waiting:", "session", "size_limit", "term_ids")
-"""How the system rows begin that change while the dict is idle, or only describe running processes (rule 3)."""
+"""Prefixes of the system rows that don't justify an upload: they change while the dict is idle, or only describe
+running processes."""
 
 
 class _Pending(NamedTuple):
@@ -72,7 +73,7 @@ class _View(NamedTuple):
 
 
 class Archiving(HelperThread):
-    """The thread that has a member upload when it is its turn."""
+    """The thread that starts a member's uploads when it is that member's turn."""
 
     def __init__(self, node: RaftNode, history: LocalHistory, new_uploader: Callable[[], Uploader]) -> None:
         """Call this before the node's thread starts."""
@@ -83,7 +84,7 @@ class Archiving(HelperThread):
         options = node.engine.state.options
         self._interval = options.archive_interval
         self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
-        self._quiet = 3 * TICK[1] + 4 * options.election_timeout  # how long an announcement counts (rule 2)
+        self._announcement_ttl = 3 * TICK[1] + 4 * options.election_timeout  # how long a peer's `Archived` is valid
         self._log_throttle = LogThrottle(node.engine.address)
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._new_worker()
@@ -100,7 +101,7 @@ class Archiving(HelperThread):
         self._has_begun_last_job = False
         self._row_changes = 0
         self._opened_at = clock()
-        self._looked_at = self._opened_at
+        self._observed_at = self._opened_at
         self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
         self._pending: deque[_Pending] = deque()
         history.keep_for_archive(0)
@@ -108,7 +109,7 @@ class Archiving(HelperThread):
 
     def _new_worker(self) -> None:
         self._uploader = self._new_uploader()
-        self._doubts = 0  # how many of the uploader's doubts have been noted
+        self._doubts = 0  # the last value of `Uploader.doubts` that was seen
         self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
         self._worker = OwnThread(partial(_work, self._jobs), f"{OWN_THREADS}upload")
         self._job: Call[None] | None = None
@@ -117,7 +118,8 @@ class Archiving(HelperThread):
 
     def lag(self) -> float:
         """Return `Status.archive_lag`."""
-        since = self._looked_at if self._seen != self._changes() else None  # read this first: `_look` writes it last
+        # Read `_seen` before `_pending`, because the node's thread writes them in the opposite order.
+        since = self._observed_at if self._seen != self._changes() else None
         with suppress(IndexError):
             since = self._pending[0].since
         return 0.0 if since is None else max(clock() - since, LEAST_LAG)
@@ -169,44 +171,60 @@ class Archiving(HelperThread):
         """Count a snapshot as a change."""
         self._row_changes += 1
 
-    def _look(self, works: bool) -> _View:
-        """Note new changes and the others' announcements, and announce the archive's end if `works` (rules 1 and 2)."""
+    def _observe(self, is_healthy: bool) -> _View:
+        """Work out what the archive lacks, and whether this node may upload. If it may, and its uploads are healthy,
+        tell the peers how far the archive reaches, so that they don't upload."""
         node = self._node
-        state = self._node.engine.state
+        state = node.engine.state
         now = clock()
-        if (changes := self._changes()) != self._seen:
-            since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._looked_at
-            self._pending.append(_Pending(state.last_applied, since))
-        if (doubts := self._uploader.doubts) != self._doubts:
-            self._doubts = doubts
-            self._archived = 0
-            if not self._pending:
-                self._pending.append(_Pending(state.last_applied, now))
-        self._seen = changes
-        self._looked_at = now
-        is_closing = self._finished is not None
-        is_next = now >= self._opened_at + self._quiet
-        is_next |= is_closing
-        for peer in state.peers.values():
-            if (heard := node.archived.get(peer.address)) is not None and now < heard[0] + self._quiet:
-                self._archived = max(self._archived, heard[1].index)
-                self._gap = max(self._gap, heard[1].gap)
-                self._needs_log_after = max(self._needs_log_after, heard[1].needs_log_after)
-                if is_closing:
-                    is_next &= not peer.connected
-                else:
-                    is_next &= peer.address != state.leader and peer.address > state.address
+        self._note_changes(now)
+        is_next_in_line = self._read_announcements(now)
         self._archived = max(self._archived, self._uploader.reached)
         self._needs_log_after = max(self._needs_log_after, self._uploader.needs_log_after)
         while self._pending and self._pending[0].until <= self._archived:
             self._pending.popleft()
-        may_upload = (state.is_leader or is_next) and node.loaded_at is not None and self._uploader.is_ready()
-        if may_upload and works:
+
+        may_upload = (state.is_leader or is_next_in_line) and node.loaded_at is not None and self._uploader.is_ready()
+        if may_upload and is_healthy:
             reached = self._archived if self._pending else state.last_applied
             message = Archived(state.term, reached, self._uploader.gap, self._needs_log_after)
             for peer in state.peers.values():
                 node.engine.outbox.send(peer, message)
-        return _View(state.last_applied, may_upload, sum(name < state.address for name in state.members.all))
+        rank = sum(name < state.address for name in state.members.all)
+        return _View(state.last_applied, may_upload, rank)
+
+    def _note_changes(self, now: float) -> None:
+        """Add to `_pending` if the dict has changed, or if the archive may have lost something."""
+        applied = self._node.engine.state.last_applied
+        if (changes := self._changes()) != self._seen:
+            since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._observed_at
+            self._pending.append(_Pending(applied, since))
+        if (doubts := self._uploader.doubts) != self._doubts:
+            self._doubts = doubts
+            self._archived = 0
+            if not self._pending:
+                self._pending.append(_Pending(applied, now))
+        self._seen = changes
+        self._observed_at = now
+
+    def _read_announcements(self, now: float) -> bool:
+        """Take over the progress that peers have announced. Returns False if this node should leave the uploads to
+        one of them, or has not run for long enough to know."""
+        state = self._node.engine.state
+        is_closing = self._finished is not None
+        is_next_in_line = is_closing or now >= self._opened_at + self._announcement_ttl
+        for peer in state.peers.values():
+            received_at, announced = self._node.archived.get(peer.address, (-inf, None))
+            if announced is None or now >= received_at + self._announcement_ttl:
+                continue
+            self._archived = max(self._archived, announced.index)
+            self._gap = max(self._gap, announced.gap)
+            self._needs_log_after = max(self._needs_log_after, announced.needs_log_after)
+            has_precedence = peer.address == state.leader or peer.address <= state.address
+            peer_will_upload = peer.connected if is_closing else has_precedence
+            if peer_will_upload:
+                is_next_in_line = False
+        return is_next_in_line
 
     # -- in this thread -----------------------------------------------------------------------------------------------
 
@@ -219,42 +237,49 @@ class Archiving(HelperThread):
                 with suppress(Empty):
                     self._wakes.get(timeout=self._tick)
         finally:
-            self._uploader.stop()  # `stop` may have seen the one before
+            self._uploader.stop()  # `stop` may have stopped an uploader that was replaced since
             self._jobs.put(None)
             if self._finished is not None:
                 self._finished.set()
         self._worker.join(None if self._job is None else TICK[0])
 
     def _step(self) -> None:
+        """Collect the outcome of the last job, and start the next one if it is due."""
         finished = self._finished  # read this first, so that the view includes all writes before `finish`
-        has_failed = self._job is not None and self._job.done() and not self._end_job(self._job)
+        has_failed = False
+        if self._job is not None and self._job.done():
+            has_failed = not self._end_job(self._job)
         if finished is None and self._uploader.is_overdue(self._give_up_after):
-            self._give_up()
-        works = self._problem is None and not self._uploader.is_overdue()
-        view = self._node.call_and_wait(partial(self._look, works))
+            self._replace_worker()
+        is_healthy = self._problem is None and not self._uploader.is_overdue()
+        view = self._node.call_and_wait(partial(self._observe, is_healthy))
         self._history.keep_for_archive(self._needs_log_after)
         self._log_lag(view)
         if finished is not None and not finished.is_set:
-            if has_failed and self._pending:
-                self._report_unfinished(str(self._problem))
-            is_done = self._has_begun_last_job and self._job is None and not self._pending
-            if has_failed or is_done or not view.may_upload:
-                finished.set()
-            elif self._job is None:
-                if not self._has_begun_last_job:
-                    self._uploader.tidy_at = -inf
-                self._has_begun_last_job = True
-                upload = partial(self._upload, self._uploader, view.applied)
-                self._begin_job(upload if self._pending else self._uploader.tidy)
+            self._step_while_closing(view, has_failed, finished)
         elif self._job is None and (job := self._next_job(view)) is not None:
             self._begin_job(job)
+
+    def _step_while_closing(self, view: _View, has_failed: bool, finished: Latch) -> None:
+        """Upload the last changes and prune the archive. Sets `finished` when nothing more can be done."""
+        if has_failed and self._pending:
+            self._report_unfinished(str(self._problem))
+        is_done = self._has_begun_last_job and self._job is None and not self._pending
+        if has_failed or is_done or not view.may_upload:
+            finished.set()
+        elif self._job is None:
+            if not self._has_begun_last_job:
+                self._uploader.tidy_at = -inf
+            self._has_begun_last_job = True
+            upload = partial(self._upload, self._uploader, view.applied)
+            self._begin_job(upload if self._pending else self._uploader.tidy)
 
     def _begin_job(self, job: Callable[[], None]) -> None:
         self._job = Call(job, partial(self._wakes.put, None))
         self._jobs.put(self._job)
 
-    def _give_up(self) -> None:
-        """Leave a hanging worker behind, and start a new one (rule 6)."""
+    def _replace_worker(self) -> None:
+        """Abandon a worker whose request hangs, and start a new one."""
         self._uploader.stop()
         self._jobs.put(None)
         self._new_worker()
@@ -264,6 +289,7 @@ class Archiving(HelperThread):
         self._note_problem("a request got no answer")
 
     def _next_job(self, view: _View) -> Callable[[], None] | None:
+        """Return the job that is due, if any: uploading comes first, then pruning, then filling a gap."""
         now = clock()
         uploader = self._uploader
         if not view.may_upload:
@@ -276,14 +302,15 @@ class Archiving(HelperThread):
                 return None
         if view.may_upload and now >= uploader.tidy_at:
             return uploader.tidy
-        if not self._gap_tried < self._gap <= view.applied:
+        has_new_gap = self._gap_tried < self._gap <= view.applied
+        if not has_new_gap:
             self._fill_at = inf
-        elif now >= (due := min(self._fill_at, now + view.rank * TICK[1])):
-            self._fill_at = now + max(self._interval, RETRY_AFTER)
-            return partial(self._fill, uploader, self._gap)
-        else:
-            self._fill_at = due
-        return None
+            return None
+        self._fill_at = min(self._fill_at, now + view.rank * TICK[1])  # the members try one after the other
+        if now < self._fill_at:
+            return None
+        self._fill_at = now + max(self._interval, RETRY_AFTER)
+        return partial(self._fill, uploader, self._gap)
 
     def _end_job(self, job: Call[None]) -> bool:
         """Log the outcome of a job that has ended. Returns whether it has succeeded."""
@@ -306,6 +333,7 @@ class Archiving(HelperThread):
             self._log_throttle.log("the archive", clock(), text, logging.ERROR)
 
     def _log_lag(self, view: _View) -> None:
+        """Warn, at most once a minute, if the archive is falling behind although no upload has failed."""
         now = clock()
         lag = self.lag()
         self._log_throttle.tick(now)

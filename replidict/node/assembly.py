@@ -1,7 +1,7 @@
 """Assembles a node. `node.lifecycle.node_runner` and the simulator both do that here, so they run the same node.
 
-Each part gets the earlier parts in its constructor. What an earlier part has to tell a later one, it tells its
-listener, `NodeParts`, which passes it on.
+Each part gets the earlier parts in its constructor. An earlier part reaches a later one through its listener,
+`NodeParts`, which forwards the call.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from replidict.storage.store import Store
 
 
 class NodeParts(NodeListener, SnapshotListener):
-    """A complete node: its `RaftNode`, and the parts that work beside that in the background."""
+    """A complete node: its `RaftNode`, and the parts that do its background work."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class NodeParts(NodeListener, SnapshotListener):
 
     def join(self, timeout: float) -> None:
         """Wait for the jobs in progress, for at most `timeout` seconds each. A job may be waiting for the disk. It only
-        writes a file of its own, so it can be left behind."""
+        writes a file of its own, so it is safe to abandon."""
         self.automatic.join(timeout)
         self.history.join(timeout)
         self.file_check.join(timeout)

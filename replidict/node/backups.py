@@ -138,7 +138,7 @@ class Backups:
 
     @property
     def has_data(self) -> bool:
-        """Whether the node has received the cluster's data (rule 6)."""
+        """Whether the node has received the cluster's data. Until then, a backup would be empty."""
         return self._node.loaded_at is not None
 
     def _await_data(self, target: Path) -> None:
@@ -152,7 +152,7 @@ class Backups:
 
     @property
     def files_lost(self) -> bool:
-        """Whether the node's directory must no longer be used (rule 5)."""
+        """Whether the node's files were deleted or replaced, so that its directory must no longer be used."""
         return self._node.read_only is not None
 
     def scratch_directory(self) -> Path:
@@ -176,7 +176,7 @@ class Backups:
 
     @contextmanager
     def _source(self, temporary: Path) -> Iterator[str]:
-        """Yield a URI from which the node's state can be read (rule 5)."""
+        """Yield a URI from which the node's state can be read: its database or, if that file was lost, a copy."""
         store = self._node.store
         if not self.files_lost:
             yield store.file.uri
@@ -253,8 +253,9 @@ def _check_room(free: int, needed: int) -> None:
     if free < needed + ROOM:
         raise OSError(
             errno.ENOSPC,
-            f"{free >> 20} MiB are free, it takes {needed >> 20} MiB, and the node needs {ROOM >> 20} MiB to continue. "
-            "Make room on the node's disk, or save the entries with `replidict export`, which needs none",
+            f"{free >> 20} MiB are free, the backup takes {needed >> 20} MiB, and the node needs {ROOM >> 20} MiB to "
+            "continue. Make room on the node's disk, or save the entries with `replidict export`, which needs no room "
+            "there",
         )
 
 
@@ -271,7 +272,7 @@ def _check_room(free: int, needed: int) -> None:
 # 3. A failure is logged, and the node tries again half an hour later. A failed snapshot never stops the node.
 # 4. The local history asks for extra snapshots (see `local_history`). They neither replace nor delay the others, which
 #    may be all that is left from before a large mistake. The newest `EXTRAS` are kept while the node has room.
-# 5. The snapshot of a large dict is put off while the history since the last one is complete, and small beside it. The
+# 5. The snapshot of a large dict is put off while the history since the last one is complete, and much smaller. The
 #    history then saves the latest entries instead, so that losing the database loses no more than half an hour.
 
 
@@ -285,13 +286,13 @@ UNFINISHED = "unfinished"
 EXTRAS = 2  # one for each half of the history
 
 LARGE_BYTES = 8 * 1024 * 1024
-"""Rule 5 applies if the last snapshot has this many bytes."""
+"""The next snapshot may be put off only if the last one has at least this many bytes (rule 5)."""
 
 HISTORY_SHARE = 0.1
-"""Rule 5 ends when the history is this share of the last snapshot's size."""
+"""A snapshot is no longer put off once the history reaches this share of the last snapshot's size."""
 
 LONGEST = 6 * 3600.0
-"""Rule 5 ends when the last snapshot is this many seconds old."""
+"""A snapshot is no longer put off once the last one is this many seconds old."""
 
 
 class SnapshotListener(Protocol):
@@ -329,7 +330,7 @@ class Automatic:
         self._not_before = -inf
         self._no_extra_before = -inf
         self._awaits_data = False  # whether an extra snapshot was asked for before the node had the cluster's data
-        self._complained = False
+        self._has_warned = False
         remove(self._directory / UNFINISHED)
         for file in self._kept():
             # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
@@ -337,7 +338,11 @@ class Automatic:
                 try:
                     (directory / file.name).rename(directory / file.name.replace(".db", ".ahead.db"))
                 except OSError as error:
-                    logger.warning("%s has writes that the node has lost, so move it away: %s", file.name, error)
+                    logger.warning(
+                        "move the snapshot %s away: it has writes that the node has lost. Renaming it failed: %s",
+                        file.name,
+                        error,
+                    )
         self._own = self._kept()
 
     @property
@@ -351,8 +356,8 @@ class Automatic:
         return [file.index for file in self._own if file.index != UNREADABLE]
 
     def stand_in_bytes(self) -> dict[int, float]:
-        """For the index of each large regular snapshot, oldest first, return how many bytes of history may stand in for
-        the next one (rule 5)."""
+        """Map the index of each large regular snapshot, oldest first, to the size that the history after it may reach
+        before the next snapshot has to be taken."""
         allowed = {}
         for file in self._own:
             if EXTRA not in file.name and file.index != UNREADABLE:
@@ -437,6 +442,7 @@ class Automatic:
             return []
 
     def _due(self) -> bool:
+        """Whether the last regular snapshot is old enough to be replaced, and the dict has changed since."""
         self._own = self._kept()
         kept = [file for file in self._own if EXTRA not in file.name]
         if not kept:
@@ -448,7 +454,7 @@ class Automatic:
         return self._backups.revision != kept[-1].revision and not 0 <= age < EVERY
 
     def _take_or_put_off(self) -> None:
-        """Take the regular snapshot that is due, unless rule 5 applies."""
+        """Take the regular snapshot that is due. For a large dict with few changes, save the history instead."""
         regular = [file for file in self._own if EXTRA not in file.name]
         if regular and (most_bytes := self.stand_in_bytes().get(regular[-1].index)):
             with suppress(OSError):  # a snapshot that can't be examined is replaced
@@ -459,6 +465,7 @@ class Automatic:
         self._take()
 
     def _take(self, write: Callable[[Path, Path], Snapshot] | None = None, *, extra: bool = False) -> None:
+        """Take a snapshot, and delete old ones. A failure is only logged. `write` replaces `Backups.write`."""
         unfinished = self._directory / UNFINISHED
         try:
             if not self._directory.exists():
@@ -473,25 +480,31 @@ class Automatic:
             found = automatic_snapshots(self._home)
         except (OSError, ReplidictError) as error:
             remove(unfinished)
-            self._no_extra_before = self._clock() + POLL_INTERVAL
-            if not extra:
-                if getattr(error.__cause__, "errno", None) == errno.ENOSPC and self.drop_extras():
-                    return  # the next poll tries again
-                self._not_before = self._clock() + EVERY
-            if not self._backups.has_stopped and not self._complained:
-                self._complained = True
-                logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
+            self._on_failure(error, extra)
             return
-        self._complained = False
+        self._has_warned = False
         logger.info("%s: kept a snapshot of revision %d", kept, made.revision)
         found.sort(key=lambda pair: pair[1] in self._ids)  # those of an earlier node in this directory go first
         self._prune([file for file, _ in found])
 
+    def _on_failure(self, error: OSError | ReplidictError, extra: bool) -> None:
+        """Decide when to try again, and log the first of a series of failures."""
+        self._no_extra_before = self._clock() + POLL_INTERVAL
+        if not extra:
+            is_disk_full = getattr(error.__cause__, "errno", None) == errno.ENOSPC
+            if is_disk_full and self.drop_extras():
+                return  # the next poll tries again
+            self._not_before = self._clock() + EVERY
+        if not self._backups.has_stopped and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
+
     def _prune(self, files: list[SnapshotFile]) -> None:
-        """Delete what rules 2 and 4 don't keep. `files` are all snapshots, oldest first."""
+        """Delete all but the newest regular and extra snapshots. `files` are all snapshots, oldest first."""
         regular = [file for file in files if EXTRA not in file.name]
-        first = files.index(regular[-self._retain]) if len(regular) > self._retain else 0
-        old = files[:first] + [file for file in files[first:] if EXTRA in file.name][:-EXTRAS]
+        first_kept = files.index(regular[-self._retain]) if len(regular) > self._retain else 0
+        extras = [file for file in files[first_kept:] if EXTRA in file.name]
+        old = files[:first_kept] + extras[:-EXTRAS]
         for file in old:
             remove(self._home / file.name)
         self._own = self._kept()

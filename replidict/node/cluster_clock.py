@@ -14,8 +14,8 @@ Rules:
    have entries that the leader has never seen, and whose deadlines were set by a clock that was behind.
 5. A restarted node counts its downtime if it knows it for certain (see `storage.last_run`). The clocks of the nodes may
    then differ by a whole outage, which is why rules 3 and 4 matter.
-6. While a `Tick` leaves work over (see `fsm.coordination`), the leader appends another one as soon as it has
-   applied the last. So writes wait for at most one of them.
+6. If a `Tick` could not remove everything that has expired (see `fsm.coordination`), the leader appends another one as
+   soon as it has applied the last. So writes wait for at most one of them.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class ClockKeeper:
     def set_from_leader(self, milliseconds: int) -> None:
         """Follower: adopt the time that the leader has reported."""
         if self._engine.log.last_term != self._engine.state.term:
-            milliseconds = min(milliseconds, self.now())  # rule 4
+            # The log may have entries that this leader has never seen, and a later time would expire their keys early.
+            milliseconds = min(milliseconds, self.now())
         self._sync(milliseconds, JITTER_MS)
 
     def _sync(self, milliseconds: int, tolerance: int = 0) -> None:
@@ -129,7 +130,7 @@ class ClockKeeper:
     def _due(self) -> int | None:
         """Return the cluster's time at which the next `Tick` is due, or None if there is nothing for it to do."""
         if self._tick_index <= self._engine.state.last_applied and self._machine.coordination.needs_tick:
-            return 0  # rule 6
+            return 0  # the last `Tick` is applied, and has left work for another one
         deadline = self._machine.coordination.clock.next_deadline
         if deadline is None:
             return None

@@ -17,7 +17,7 @@ ENTRY_BYTES = 160
 
 
 class DeadlineHistory:
-    """The most recently retimed keys of one node. Only the node's thread may use it."""
+    """The keys whose deadlines have changed most recently ("retimed" keys). Only the node's thread may use it."""
 
     def __init__(self, index: int) -> None:
         """The history begins after this log index."""

@@ -1,9 +1,9 @@
-"""The cluster's feature level. It determines which commands may be put into the log: those that every member can read.
+"""The cluster's feature level. It limits the log to commands that every member can read.
 
 Rules:
 
 1. The leader raises the level with a command, once every other member (including learners) has answered the leader in
-   the current term and runs a release that supports the new level. In a cluster that has just been founded, it is
+   the current term and runs a release that supports the new level. In a cluster that has just been created, it is
    enough that all founders are connected. The level then rises before the first write, which `custom_codec` needs.
 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
    level allows. So in every log, the entry that raised the level comes before any command that needs it.
@@ -15,9 +15,9 @@ Rules:
 5. Attached and connected programs read the log, too. So while a member serves a program of an earlier release, it
    *holds* every level that the program doesn't support, and tells its peers. The leader goes to the highest level for
    which every member has reported, on its current connection, that it does not hold it.
-6. Such a program may be between two nodes. So a member also holds a level for `PROGRAMS_WAIT` seconds after it last
-   served one, was connected to an older member that might, saw a member leave that held the level, or was started. A
-   node that starts with an empty log has no programs to wait for, and neither has one that serves none.
+6. Such a program may be in the middle of reconnecting. So a member also holds a level for `PROGRAMS_WAIT` seconds after
+   it was started, served such a program, was connected to an older member, or saw a member leave that held the level.
+   A node that starts with an empty log, or that serves no programs, doesn't wait.
 7. A node without an address also counts the time in which it was not running, because any program that needed it would
    have started it. So the level rises even if only short scripts share the directory.
 8. A member holds the levels above its own `max_feature_level`, and above that of a program that shares it.
@@ -71,7 +71,7 @@ class FeatureLevel:
         self._serves_programs = serves_programs
         self._old_programs: dict[str, list[tuple[str, int]]] = {}
         self._last_run = last_run
-        self._waits_began: dict[int, float] = {}  # by level (rule 6)
+        self._waits_began: dict[int, float] = {}  # for each level, since when old programs have had time to reconnect
         self._limits = {"node": engine.state.options.max_feature_level or THIS.level}
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
         if serves_programs and engine.log.last_index and not is_restored and self._levels_ahead:
@@ -146,7 +146,7 @@ class FeatureLevel:
         return self._waits_began.get(level, -inf) + PROGRAMS_WAIT
 
     def next_deadline(self) -> float:
-        """Return when one of this node's holds may end."""
+        """Return the time at which this node may stop holding back a level."""
         held = self._engine.links.level_holds
         return self._wait_ends(min(held)) if held and min(held) <= self._ceiling else inf
 
@@ -205,7 +205,7 @@ class FeatureLevel:
         effect = "only keeps the level from rising further" if self._levels_ahead else "has no effect"
         logger.warning(
             "%s: max_feature_level=%d %s, because this node's data already has feature level %d. Only a backup from "
-            "before that level leads back to a release before %s",
+            "before that level can be opened by a release before %s",
             self._engine.address, self._max_level, effect, self.marked, version_with(self.marked),
         )  # fmt: skip
 
@@ -216,7 +216,7 @@ class FeatureLevel:
         self._engine.links.hold_levels({level: why for level in self._levels_ahead if (why := self._own_hold(level))})
 
     def _own_hold(self, level: int) -> str:
-        """Return why this node holds a level (rules 5, 6 and 8), or an empty str if it doesn't."""
+        """Return why this node holds the cluster below a level, or an empty str if it doesn't."""
         if self._max_level < level:
             return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
         if programs := [(name, supported) for name, supported in self._programs() if supported < level]:
@@ -232,18 +232,18 @@ class FeatureLevel:
         return ""
 
     def _holds(self, level: int) -> list[str]:
-        """Return what each member that holds this level or a lower one says, as far as this node knows. Thread-safe."""
+        """Return the reason of each member that is known to hold back this level or a lower one. Thread-safe."""
         engine = self._engine
         members = [(engine.address_of(peer.address), _holds_of(peer)) for peer in list(engine.peers.values())]
         members.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_holds))
-        said = []
+        reasons = []
         for address, holds in members:
             if relevant := [held for held in holds if held <= level]:
-                said.append(f"{address} {holds[max(relevant)]}")
-        return sorted(said)
+                reasons.append(f"{address} {holds[max(relevant)]}")
+        return sorted(reasons)
 
     def _note_blockers(self) -> None:
-        """Notice when the obstacles to any level change, and log those to the highest."""
+        """Record what blocks each level. If the reason for the highest level has changed, log it."""
         engine = self._engine
         highest = self.release.level
         blockers = {level: why for level in {*self._levels_ahead, highest} if (why := self._blocker(level))}
@@ -269,9 +269,9 @@ class FeatureLevel:
             return
         peers = engine.peers.values()
         level = OLDEST.level - 1 if self._may_cut_off_programs() else OLDEST.level
-        just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
+        is_new_cluster = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         answered = engine.replication.rounds.answered
-        all_have_answered = all(peer.report and (just_founded or answered.get(peer, 0)) for peer in peers)
+        all_have_answered = all(peer.report and (is_new_cluster or answered.get(peer, 0)) for peer in peers)
         if all_have_answered:
             supported = min([self.release.level, *(_known(peer).level for peer in peers)])
             while level < supported and not self._holds(level + 1):
@@ -309,9 +309,11 @@ class FeatureLevel:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
         engine = self._engine
         leader = engine.state.leading_peer
-        is_up_to_older = leader is not None and _known(leader).level == needed > engine.store.file.format.level
-        is_certain = needed <= OLDEST.level and not is_up_to_older and not self._holds(needed)  # rule 9
-        if is_certain or not engine.store.member.identity.cluster_id:
+        # A leader whose release ends at this level decides by its own rules when to raise it.
+        depends_on_leader = leader is not None and _known(leader).level == needed > engine.store.file.format.level
+        # Every release that can take part supports the level of `OLDEST`, so only a hold can delay that level.
+        will_rise = needed <= OLDEST.level and not depends_on_leader and not self._holds(needed)
+        if will_rise or not engine.store.member.identity.cluster_id:
             return None  # the write only has to wait for a leader
         may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
         return None if may_rise and not self._blocker(needed) else self.why_not(needed)

@@ -1,7 +1,8 @@
-"""The part of the background check that can't be done in small pieces, and therefore has a thread of its own.
+"""Checks a node's files for damage, in a thread of its own. The `Scrubber` does the checks that fit into short steps.
 
-After a pass of the `Scrubber`, it checks the structure of the database as a start does, and reads the snapshots and
-segments that an undo needs. A damaged database stops the node. A damaged file of the history is only reported.
+After each pass of the `Scrubber`, this checks the structure of the database, as opening the node does, and reads the
+snapshots and segments that an undo needs. A damaged database stops the node. A damaged file of the history is only
+reported.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ class FileCheck:
             raise_copy(error)
 
     def _check_history(self) -> None:
+        """Check all snapshots and segments, and schedule the next check so that it keeps to the read rate."""
         files = self._history.files()
         names = {file.name for file in files}
         self._hashes = {name: each for name, each in self._hashes.items() if name in names}
@@ -119,6 +121,8 @@ class FileCheck:
             return opened.tell()
 
     def _report(self, file: SnapshotFile | SegmentFile, error: Exception) -> None:
+        """Log a file that failed its check, and have the history continue without it, unless it was deleted on
+        purpose."""
         # Snapshots may be moved away by hand, and segments are forgotten before they are pruned.
         is_lost = isinstance(error, FileNotFoundError) and isinstance(file, SegmentFile)
         if (is_lost or _blames_disk(error)) and file in self._history.files() and not self._backups.files_lost:

@@ -1,4 +1,4 @@
-"""Keeps a founder with `peers=` from founding a second cluster beside one that is running at a peer's address.
+"""Keeps a founder with `peers=` from creating a second cluster while one is already running at a peer's address.
 
 This module has no socket or thread. Its owner provides the function that asks an address for its status.
 
@@ -6,14 +6,14 @@ Rules:
 
 1. A founder with term 0 and an empty log asks all its peers, in parallel. It asks as a client, because a node of
    another cluster refuses the handshake of a member, and anybody can forge that refusal.
-2. It neither votes nor stands until each peer is connected or has answered that it has no entries, but it waits for at
-   most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A refused
-   connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It needn't wait
-   if a connected member has entries, because its cluster exists already.
+2. It takes no part in elections until each peer is connected or has answered that it has no entries, but it waits for
+   at most `FIRST_WAIT` seconds, and a third of the dict's timeout, so that the first write has time to commit. A
+   refused connection is no answer, because that node may be restarting. The founder goes on asking afterwards. It
+   needn't wait if a connected member has entries, because its cluster exists already.
 3. An address is *taken* if its node has another cluster id, and has stored or applied entries. A node without entries
    doesn't count, or one founder with a typo would hold up all the others.
-4. While an address is taken, the founder neither votes nor stands. Only another answer from that address frees it, and
-   silence doesn't. The file `taken` lists these addresses, so a restart doesn't either.
+4. While an address is taken, the founder takes no part in elections. Only a different answer from that address frees
+   it. Silence doesn't, and neither does a restart, because the file `taken` lists these addresses.
 5. The check is over once the founder's own cluster has had a leader.
 """
 
@@ -45,7 +45,7 @@ def has_entries(status: Status) -> bool:
 
 
 class FounderCheck:
-    """The check of one node. It does nothing unless that is a new founder. Only the node's thread may call `step`."""
+    """Does nothing unless the node is a new founder. Only the node's thread may call `step`."""
 
     def __init__(self, engine: Engine, status_at: StatusAt, timeout: float) -> None:
         """`timeout` is the dict's. Raises `StorageError` if the file `taken` can't be read."""
@@ -126,6 +126,7 @@ class FounderCheck:
         self._note(address, failure=why)
 
     def _on_answer(self, address: str, status: Status) -> None:
+        """Record whether the node at this address has entries, and whether it belongs to another cluster."""
         is_foreign = self._is_foreign(status)
         if not has_entries(status):
             self.awaited -= {address}
@@ -152,19 +153,19 @@ class FounderCheck:
         is_news = taken > self.taken
         self.taken = taken
         if is_news:
-            state.warn("a second cluster", f"founds no cluster, and is waiting for {self.objection()}")
+            state.warn("a second cluster", f"won't create a cluster, and is waiting for {self.objection()}")
         try:
             write_atomically(self._path, "".join(f"{address}\n" for address in sorted(taken)))
         except StorageError as error:
             state.warn(TAKEN, f"{error}. If this node is restarted, it must find the other cluster again")
 
     def _read_taken(self) -> frozenset[str]:
-        """Return the addresses that were taken in the last run, without those that a corrected list has dropped."""
+        """Return the addresses that were taken in the last run, unless they are no longer in `peers=`."""
         try:
             listed = self._path.read_text(encoding="utf-8", errors="replace").split()
         except FileNotFoundError:
             return frozenset()
-        except OSError as error:  # going on without the list could found a second cluster
+        except OSError as error:  # going on without the list could create a second cluster
             raise StorageError(f"{self._path}: can't be read: {error}. Check the disk, and open it again") from error
         return frozenset(self._engine.peers.keys() & listed)
 
@@ -174,9 +175,9 @@ class FounderCheck:
             return None
         address = min(taken)
         return (
-            f"an operator, because {address} belongs to another cluster that already has data, and peers= would found "
-            f"a second one beside it. To join that cluster, start this node with join={address} instead of peers=, and "
-            f"remove any member that it replaces. If {address} is in peers= by mistake, correct the list"
+            f"an operator, because {address} belongs to another cluster that already has data, and peers= would create "
+            f"a second one. To join that cluster, start this node with join={address} instead of peers=, and remove "
+            f"any member that it replaces. If {address} is in peers= by mistake, correct the list"
         )
 
 

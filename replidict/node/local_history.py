@@ -1,4 +1,5 @@
-"""The local history: a node copies its applied log entries to segments, so that its directory is an archive.
+"""The local history: a node copies its applied log entries to files (*segments*), from which earlier states of the dict
+can be rebuilt.
 
 The history can add up to two more snapshots, whose names end in `-extra.db`. They never replace a regular snapshot, and
 are deleted if the node needs their room.
@@ -11,10 +12,11 @@ Rules:
    snapshot, from which the history continues. When it is opened, it does so before it accepts a write.
 4. The segments take at most `LIMIT` bytes. The node takes a snapshot after half of that, so that it can drop the
    older half. Segments that no snapshot leads to are deleted.
-5. The history gives way: it leaves `MARGIN` bytes of the disk free, and its files are deleted before the node refuses
-   a value. Failing to write it never stops the node.
+5. The history has the lowest claim on the disk: it leaves `MARGIN` bytes of the disk free, and its files are deleted
+   before the node refuses a value. Failing to write it never stops the node.
 6. The first segments after a large snapshot are *stand-ins* for the snapshots that were put off (see `backups`). After
-   a large mistake, only they may have the last hours before it. So they don't count towards `LIMIT`, and give way last.
+   a large mistake, only they may have the last hours before it. So they don't count towards `LIMIT`, and are deleted
+   last.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class LocalHistory(LogKeeper):
         self._has_begun = False
         self._wanted = 0  # the entries up to this index are due, however few they are
         self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
-        self._has_failed = False  # until a segment was written with room to spare
+        self._has_failed = False  # set by a failure, and reset once a segment is written with room to spare
 
     def load(self) -> None:
         """Find the segments. This must be done before the node applies or deletes any entry."""
@@ -98,7 +100,7 @@ class LocalHistory(LogKeeper):
             self._load()
         except OSError as error:
             reraise_signal()
-            self._complain(describe_error(error))
+            self._warn_once(describe_error(error))
 
     def _load(self) -> None:
         store = self._store
@@ -206,14 +208,16 @@ class LocalHistory(LogKeeper):
 
     @override
     def give_way(self, lacking: int) -> bool:
-        if lacking + MARGIN // 2 <= 0:
+        """Delete ordinary segments first, then extra snapshots, and stand-ins last."""
+        wanted = lacking + MARGIN // 2
+        if wanted <= 0:
             return False
-        freed = self._drop(self._ordinary_segments(), lacking + MARGIN // 2)
+        freed = self._drop(self._ordinary_segments(), wanted)
         if freed < lacking:
             freed += self._automatic.drop_extras()
         freed += self._drop(self._segments.copy(), lacking - freed)
         if freed:
-            self._complain("the disk is nearly full")
+            self._warn_once("the disk is nearly full")
         return freed > 0
 
     def _write_now(self, last: int) -> None:
@@ -224,6 +228,7 @@ class LocalHistory(LogKeeper):
     # -- in the background ---------------------------------------------------------------------------------------------
 
     def _write_due(self) -> None:
+        """Write segments until none is due."""
         node = self._node
 
         def next_entries(after: int) -> list[Entry] | None:
@@ -249,24 +254,37 @@ class LocalHistory(LogKeeper):
         """Write a segment or, if that fails, leave a gap."""
         try:
             name, content = encode_segment(entries)
-            ordinary = self._ordinary_segments()
-            if self._drop(ordinary, sum(size for _, size in ordinary) + _on_disk(len(content)) - LIMIT):
-                self.drop_before_snapshots()
-            lacking = MARGIN + len(content) - self._free_bytes(self._directory)
-            if lacking > 0:
-                self._complain("the disk is nearly full")
-            if self._drop(ordinary, lacking) >= lacking:
-                if not self._segments and self._folder.path.is_dir():
-                    sync_name(self._folder.path.parent)
-                    sync_name(self._folder.path)
-                self._folder.write(name, content)
-                self._segments.append((listing([name]).segments[0], _on_disk(len(content))))
-                self._has_failed = self._has_failed and lacking > -MARGIN
+            droppable = self._ordinary_segments()
+            self._keep_within_limit(droppable, _on_disk(len(content)))
+            shortfall = MARGIN + len(content) - self._free_bytes(self._directory)
+            if shortfall > 0:
+                self._warn_once("the disk is nearly full")
+            freed = self._drop(droppable, shortfall)
+            if freed >= shortfall:
+                self._add_segment(name, content)
+                has_ample_room = shortfall <= -MARGIN
+                if has_ample_room:
+                    self._has_failed = False
         except (OSError, MemoryError) as error:
-            self._complain(describe_error(error))
+            self._warn_once(describe_error(error))
         self._written = entries[-1].index
 
-    def _complain(self, why: str) -> None:
+    def _keep_within_limit(self, droppable: list[tuple[SegmentFile, int]], new_bytes: int) -> None:
+        """Delete the oldest segments if a new one would take the history past `LIMIT`."""
+        excess = sum(size for _, size in droppable) + new_bytes - LIMIT
+        freed = self._drop(droppable, excess)
+        if freed:
+            self.drop_before_snapshots()
+
+    def _add_segment(self, name: str, content: bytes) -> None:
+        if not self._segments and self._folder.path.is_dir():  # `_load` has created the folders without syncing them
+            sync_name(self._folder.path.parent)
+            sync_name(self._folder.path)
+        self._folder.write(name, content)
+        [file] = listing([name]).segments
+        self._segments.append((file, _on_disk(len(content))))
+
+    def _warn_once(self, why: str) -> None:
         if not self._has_failed:
             self._has_failed = True
             logger.warning(
@@ -278,8 +296,8 @@ class LocalHistory(LogKeeper):
     # -- in any thread -------------------------------------------------------------------------------------------------
 
     def lacks_snapshot(self) -> bool:
-        """Whether no snapshot leads to the end of the history (rule 3), or only by way of too many bytes (rule 4).
-        While segments can't be kept, another snapshot would not help."""
+        """Whether the history needs a new snapshot: after the newest one, it has a gap, a damaged file, or half of
+        `LIMIT`. While segments can't be written, another snapshot would not help."""
         if self._has_failed:
             return False
         newest = max(self._automatic.indexes, default=0)
@@ -309,17 +327,19 @@ class LocalHistory(LogKeeper):
         return True
 
     def _ordinary_segments(self) -> list[tuple[SegmentFile, int]]:
-        """Return the segments that are not stand-ins (rule 6), oldest first."""
-        allowances = deque(self._automatic.stand_in_bytes().items())
+        """Return the segments that count towards `LIMIT`, oldest first. That leaves out the stand-ins: the segments
+        that directly follow a large snapshot, up to that snapshot's allowance in bytes."""
+        allowances = deque(self._automatic.stand_in_bytes().items())  # (the snapshot's index, bytes)
         ordinary = []
-        left = 0.0
-        reached = 0
+        allowance = 0.0
+        reached = 0  # the last index of the snapshot and its stand-ins so far
         for file, size in self._segments.copy():
             while allowances and allowances[0][0] < file.last:
-                reached, left = allowances.popleft()
-            if left > 0 and file.first <= reached + 1:
+                reached, allowance = allowances.popleft()
+            is_stand_in = allowance > 0 and file.first <= reached + 1
+            if is_stand_in:
                 reached = file.last
-                left = left - size
+                allowance -= size
             else:
                 ordinary.append((file, size))
         return ordinary
@@ -337,11 +357,12 @@ class LocalHistory(LogKeeper):
         return freed
 
     def drop_before_snapshots(self) -> None:
-        """Delete the segments before the newest snapshot that none leads to, and the histories of earlier nodes."""
+        """Delete old segments that can't be replayed from any snapshot, and the histories of earlier nodes."""
         indexes = self._automatic.indexes
         reached = -inf
         for file, size in self._segments.copy():
-            if file.first <= reached + 1 or any(file.first - 1 <= index < file.last for index in indexes):
+            follows_segment = file.first <= reached + 1
+            if follows_segment or any(file.first - 1 <= index < file.last for index in indexes):
                 reached = file.last
             elif file.last <= max(indexes, default=0):
                 self._drop([(file, size)])

@@ -1,4 +1,5 @@
-"""Keeps a node alive when its process nears its memory limit although the dict is within its own. Linux only.
+"""Keeps a node alive when its process is running out of memory, although the dict is within `max_dict_bytes`. Linux
+only.
 
 That happens if the heap is fragmented, or if the program around the node needs the memory.
 
@@ -9,9 +10,8 @@ Rules:
    less is left, the smaller a write must be. So the values that make the process grow are stopped first, and smaller
    ones go on. The node still applies the log, and the cluster's limit stays as it is. Otherwise one leaking program
    would stop all others.
-3. Freed memory often stays in the process, so the node asks for its release before it refuses anything. That doesn't
-   reach all of it. So once the dict has shrunk, all values are accepted for as long as they fit into the freed memory,
-   which shows in the process not growing much further.
+3. Freed memory often stays in the process, so the node asks for its release before it refuses anything. Not all of it
+   can be released. So once the dict has shrunk, all values are accepted again, until the process grows noticeably.
 4. The more memory is left, the less often it is measured.
 """
 
@@ -42,25 +42,25 @@ DOUBLINGS = 24
 """How often the size of the largest write doubles within the margin (rule 2)."""
 
 SMALLEST_WRITE = 512
-"""Below this size in bytes, no write is left (rule 2)."""
+"""If the largest accepted write would be smaller than this many bytes, all values are refused."""
 
 RELEASE_EVERY = 0.25
 """The shortest time between two releases of freed memory, in seconds."""
 
 SHRUNK = 0.95
-"""The share of its size to which the dict must shrink (rule 3)."""
+"""Values are accepted again once the dict has shrunk to this share of its peak size."""
 
 FURTHER = 1 / 8
-"""The share of the remaining memory that the process may then use (rule 3)."""
+"""The process may then use this share of the remaining memory before values are refused again."""
 
 LEAST = 1 / 4
-"""The share of the margin that the process may never use (rule 3)."""
+"""With less than this share of the margin left, values are refused even if the dict has shrunk."""
 
 FASTEST_GROWTH = 1024 * MiB
-"""How fast a node can grow, in bytes per second (rule 4)."""
+"""How fast a node can grow, in bytes per second. The time until the next measurement is based on this."""
 
 PAUSES = (0.01, 5.0)
-"""The shortest and the longest pause, in seconds (rule 4)."""
+"""The shortest and the longest time between two measurements, in seconds."""
 
 
 class MemoryGuard:
@@ -99,11 +99,16 @@ class MemoryGuard:
         elif left < 2 * self._margin and not self.is_short:
             self.is_short = True
             logger.warning("%s, so it shrinks its caches, and may soon refuse values", self._describe(left, dict_bytes))
+        self._update_refusal(left, dict_bytes)
+
+    def _update_refusal(self, left: int, dict_bytes: int) -> None:
+        """Refuse values if too little memory is left. Accept them again if there is more, or the dict has shrunk."""
         if left > (1 + FURTHER) * self._margin:
             self._least_left = self._margin
             self.refusal = None
         elif left < self._least_left or self.refusal is not None:
-            if dict_bytes < SHRUNK * self._peak and left >= LEAST * self._margin:
+            has_shrunk = dict_bytes < SHRUNK * self._peak
+            if has_shrunk and left >= LEAST * self._margin:
                 self._least_left = max((1 - FURTHER) * left, LEAST * self._margin)
                 self._peak = dict_bytes
                 self.refusal = None

@@ -1,4 +1,4 @@
-"""Explains why a member has no leader: which members it knows, and what it last heard of each. Any thread may ask."""
+"""Explains why a member has no leader: lists the members, and why each is not connected. Thread-safe."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
     if check is not None and (objection := check.objection()) is not None:
         return objection
     shown = state.shown()
-    news = {shown.get(name, name): _news_of(peer, engine, check) for name, peer in peers.items()}
-    news[engine.address] = "this node"
+    states = {shown.get(name, name): _connection_state(peer, engine, check) for name, peer in peers.items()}
+    states[engine.address] = "this node"
     voters = len(state.members.voters)
     if not has_majority:
         wanted = f"a majority: {voters // 2 + 1} of the {voters} voters must have the dict open at the same time"
@@ -48,14 +48,14 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
         wanted = "the first answers of the other founders"
     else:
         wanted = "the voters to elect a leader"
-    members = ", ".join(f"{address} ({news[address]})" for address in sorted(news))
+    members = ", ".join(f"{address} ({states[address]})" for address in sorted(states))
     text = f"{wanted}. The directory {state.directory} has the members {members}{_difference(engine, given)}"
     if not has_majority and engine.log.last_index:
         text += ". If the missing voters or their disks are gone for good, see `replidict recover --help`"
     return text
 
 
-def _news_of(peer: Peer, engine: Engine, check: FounderCheck | None) -> str:
+def _connection_state(peer: Peer, engine: Engine, check: FounderCheck | None) -> str:
     if peer.connected:
         return "connected"
     why = engine.transport.why_disconnected(peer.address)

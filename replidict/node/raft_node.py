@@ -180,7 +180,7 @@ class RaftNode(DictCopy, EngineListener):
         return self.cluster_clock.now()
 
     def _new_newcomer(self) -> Newcomer | None:
-        """Return the `Newcomer` that founds or joins a cluster, or None if this node is a member already."""
+        """Return the `Newcomer` that creates or joins a cluster, or None if this node is a member already."""
         store = self.store
         if store.member.promises is None:
             return None
@@ -200,7 +200,7 @@ class RaftNode(DictCopy, EngineListener):
         self._last_run.note_limits(self.engine.state.options)
 
     def _enter(self, beginning: InitialState) -> None:
-        """Become a member of the cluster that the newcomer has founded or joined.
+        """Become a member of the cluster that the newcomer has created or joined.
 
         Raises `StorageError` if the cluster spells this node's address differently. The membership is stored by then,
         so the node uses that spelling when it is opened again.
@@ -211,7 +211,8 @@ class RaftNode(DictCopy, EngineListener):
         self.store.member.enter(Identity(beginning.cluster_id, beginning.node_id, spelling), members)
         if spelling != own:
             raise StorageError(
-                f"{own} has joined a cluster that spells its address {spelling}: open it again to use that"
+                f"{own} has joined a cluster that spells its address as {spelling}: open the dict again to use that "
+                "spelling"
             )
         self._last_run.note_cluster(beginning.cluster_id)
         self.engine.transport.enter(beginning.cluster_id)
@@ -346,7 +347,7 @@ class RaftNode(DictCopy, EngineListener):
         self._update_member_file()
 
     def _skip_lost_revisions(self) -> None:
-        """If this node has just founded a new cluster after a loss of quorum, skip the revisions that the old cluster
+        """If this node has just created a new cluster after a loss of quorum, skip the revisions that the old cluster
         may have given to writes that are now lost."""
         has_skipped = self.store.skip_revisions(self.machine)
         if has_skipped:
@@ -415,7 +416,7 @@ class RaftNode(DictCopy, EngineListener):
         While only the confirmation is missing, the copy `is_unconfirmed`, and readers wait for a limited time (see
         `DictCopy.show_when_confirmed`).
         """
-        if self.is_readable or self.is_unconfirmed or self._is_as_new():
+        if self.is_readable or self.is_unconfirmed or self._has_what_readers_saw():
             self.show_when_confirmed(self.confirmed_at is not None)
 
     @override
@@ -448,7 +449,7 @@ class RaftNode(DictCopy, EngineListener):
         members = self.engine.state.members
         return is_founder_alone(self.engine.state.address, members.index, members.all, self.store.member.recovered)
 
-    def _is_as_new(self) -> bool:
+    def _has_what_readers_saw(self) -> bool:
         """Whether this copy includes everything that readers may have seen before this node was started."""
         if self.last_repair.is_loading and self.loaded_at is None:
             return False  # a repair has emptied the copy, and the data is not back yet
@@ -480,8 +481,8 @@ class RaftNode(DictCopy, EngineListener):
         """Do what has become due: take a full or a short step, show readers what was applied, and then do the work that
         no caller waits for.
 
-        This runs for every write, and calls are costly. So it is in one piece, and calls each part only if that part
-        has something to do.
+        This runs for every write, and calls are costly. So it is one long function, and calls each part only if that
+        part has something to do.
         """
         if self.read_only is not None:
             self._step_read_only()

@@ -10,8 +10,8 @@ Rules:
    is less than half. A node without an address never gets a snapshot.
 4. The watch history may also use the room that the dict doesn't need yet. So on a small machine, it is shorter than its
    default only while the dict is large.
-5. The limits follow directly on the entry that raises the level, or that begins a term, if all members have reported by
-   then. So no write comes between the two, and is judged without a limit or by an old one.
+5. The leader appends the limits right after the entry that raises the level or begins a term, if all members have
+   reported by then. So no write slips in between, where it would be checked against an old limit or none.
 """
 
 from __future__ import annotations
@@ -157,17 +157,19 @@ class LimitKeeper:
         )
 
     def _propose(self) -> None:
+        """Append the members' limits to the log, if they differ from those that it has."""
         engine = self._engine
-        state = self._engine.state
+        state = engine.state
         term, known = self._proposed
         if term != state.term:
             known = {} if self._machine.size_limit is None else self._machine.size_limit.members
-        said = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
-        said[state.address] = state.options.max_dict_bytes or 0
-        limits = {name: limit for name in sorted(state.members.all) if (limit := said.get(name, known.get(name)))}
+        reported = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
+        reported[state.address] = state.options.max_dict_bytes or 0
+        latest = known | reported  # an absent member keeps its last limit
+        limits = {name: latest[name] for name in sorted(state.members.all) if latest.get(name)}
         # Until an entry of this term is applied, the log may have later limits than `known`.
         is_unsure = term != state.term and state.log.term_at(state.last_applied) != state.term
-        if is_unsure and (limits == known or not state.members.all <= said.keys()):
+        if is_unsure and (limits == known or not state.members.all <= reported.keys()):
             return
         if limits != known:
             engine.propose(cmd.encode(cmd.SetLimits(limits)))

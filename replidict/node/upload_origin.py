@@ -21,7 +21,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.snapshot import Snapshot
 
 UPLOADING = "uploading-"
-"""How the name of a snapshot begins that is in the node's directory until it has been uploaded."""
+"""The prefix of a snapshot's temporary file, which stays in the node's directory until it is uploaded."""
 
 
 class NodeOrigin(UploadOrigin):

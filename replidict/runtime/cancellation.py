@@ -1,7 +1,7 @@
-"""Lets a coroutine that is cancelled end the blocking call that a thread makes for it, such as opening a dict.
+"""Cancels a blocking call, such as opening a dict, that a thread is making on behalf of a cancelled coroutine.
 
-The thread's waits check for that themselves. In any other thread, these checks do nothing. `is_interrupted` works
-everywhere, and tells code that cleans up to hurry.
+The call checks for the cancellation whenever it waits. In any other thread, these checks do nothing. `is_interrupted`
+works everywhere, and tells code that cleans up to hurry.
 """
 
 from __future__ import annotations

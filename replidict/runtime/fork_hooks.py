@@ -221,11 +221,13 @@ def before_threads(path: str | os.PathLike[str]) -> None:
     if uwsgi is None:
         return
     if not getattr(uwsgi, "has_threads", 0):
-        raise ReplidictError("uWSGI runs this program without threads, and a dict needs one: --enable-threads")
+        raise ReplidictError(
+            "uWSGI runs this program without threads, and a dict needs one: start uWSGI with --enable-threads"
+        )
     if workers_will_be_forked():
         warnings.warn(
             f"the dict in {str(path)!r} is used before uWSGI forks its workers, and a worker that is forked while "
-            "a thread of the dict runs may hang: close it before, or use --lazy-apps",
+            "a thread of the dict runs may hang: close the dict before the fork, or use --lazy-apps",
             RuntimeWarning,
             stacklevel=2,
         )

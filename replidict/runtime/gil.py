@@ -1,4 +1,4 @@
-"""Shares the GIL: lets other threads run during long work, and spaces out work that has to wait for them."""
+"""Releases the GIL during long work, and spaces out periodic checks that have to wait for the GIL."""
 
 from __future__ import annotations
 

@@ -3,7 +3,8 @@
 Rules:
 
 1. To take a sample, the thread sleeps for a moment and sees how late it gets the GIL back. Only as much of that delay
-   counts as the other threads of the process have spent computing, so that a loaded machine is no busy program.
+   counts as the other threads of the process have spent computing, so that a loaded machine is not mistaken for a busy
+   program.
 2. The program is *busy* if several recent samples lasted about a switch interval or longer. Then some thread keeps the
    GIL until Python takes it away, which is the only case in which a shorter interval helps. Samples often miss waits
    as short as a lowered interval, so a program also stays busy while its threads keep using most of a processor.
@@ -141,6 +142,7 @@ class GilMonitor:
                 _adjust_interval()
 
     def _sample(self, now: float) -> None:
+        """Measure one wait for the GIL, unless the other threads are idle, and update the public attributes."""
         others = _time_of_other_threads()
         share = (others - self._others) / (now - self._sampled_at)
         if share < IDLE_SHARE:

@@ -134,7 +134,8 @@ class LogWriter:
             self._over.set()
 
     def _next_line(self) -> _Line | None:
-        """Wait for the next line. The oldest of these threads looks out for pauses and starvation meanwhile."""
+        """Wait for the next line. Meanwhile, the oldest `LogWriter` also measures how late it wakes up (see `pauses`
+        and `gil_monitor`)."""
         while True:
             is_observer = _writers[:1] == [self]
             if is_observer:

@@ -2,9 +2,9 @@
 
 Some log entries take seconds to apply or to store, such as a `clear` of millions of keys. They can't be split, because
 readers must see them as one change. So every loop whose length depends on the size of the dict or of a command is
-`paced`: between two pieces, it calls the function that its thread has set with `on_long_work`.
+`paced`: between two batches, it calls the function that its thread has set with `on_long_work`.
 
-The work can't tell whether there is such a function, so the state machine stays deterministic. A thread that hangs
+That function has no effect on the work, so the state machine stays deterministic. A thread that hangs
 calls nothing, so a leader with a dead disk is still replaced.
 """
 
@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from itertools import chain, islice
 from typing import Any, TypeVar
 
-PIECE = 2000
+BATCH_SIZE = 2000
 """How many elements are handled between two calls. The slowest loops take about 20 ms for that."""
 
 on_long_work: ContextVar[Callable[[], None]] = ContextVar("replidict.on_long_work", default=lambda: None)
@@ -30,31 +30,32 @@ def keep_alive() -> None:
 
 
 def paced(elements: Collection[Element]) -> Iterable[Element]:
-    """Iterate over a collection, and call `keep_alive` before each piece. A small one is returned as it is."""
-    return elements if len(elements) <= PIECE else chain.from_iterable(_pieces(iter(elements)))
+    """Iterate over a collection, and call `keep_alive` before each batch. A small one is returned as it is."""
+    return elements if len(elements) <= BATCH_SIZE else chain.from_iterable(_batches(iter(elements)))
 
 
-def _pieces(elements: Iterator[Element]) -> Iterator[list[Element]]:
-    while piece := [*islice(elements, PIECE)]:
+def _batches(elements: Iterator[Element]) -> Iterator[list[Element]]:
+    while batch := [*islice(elements, BATCH_SIZE)]:
         keep_alive()
-        yield piece
+        yield batch
 
 
 def paced_by_size(encoded: Iterable[bytes]) -> Iterator[bytes]:
     """Like `paced`, for work whose time depends on the size of each element."""
     size = 0
     for each in encoded:
-        if (size := size + len(each)) > PIECE * 4:
+        size += len(each)
+        if size > BATCH_SIZE * 4:
             size = 0
             keep_alive()
         yield each
 
 
 def free(elements: list[Any]) -> None:
-    """Empty a list piece by piece. Freeing a million objects takes as long as a loop over them."""
-    while len(elements) > PIECE:
+    """Empty a list in batches. Freeing a million objects takes as long as a loop over them."""
+    while len(elements) > BATCH_SIZE:
         keep_alive()
-        del elements[-PIECE:]
+        del elements[-BATCH_SIZE:]
     elements.clear()
 
 

@@ -46,7 +46,8 @@ def memory_left() -> int | None:
 
 
 def release_freed_memory() -> None:
-    """Make the C library return its free pages to the system. By itself, glibc keeps those amid pages in use."""
+    """Make the C library return its free pages to the system. By itself, glibc keeps free pages that lie between used
+    ones."""
     if sys.platform == "linux":
         with suppress(ImportError, OSError, AttributeError, MemoryError):  # only glibc has this function
             import ctypes
@@ -66,13 +67,13 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
         if not controllers or "memory" in controllers.split(","):
             paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
     for line in mounts:
-        where, _, what = (part.split() for part in line.partition(" - "))
-        if len(where) < 5 or not what or what[0] not in paths:
+        mount_fields, _, system_fields = (part.split() for part in line.partition(" - "))
+        if len(mount_fields) < 5 or not system_fields or system_fields[0] not in paths:
             continue
+        kind = system_fields[0]
+        root = mount_fields[3]
+        top = Path(mount_fields[4].replace("\\040", " "))
         # A container may see only its own group, mounted under a path that is not the one in `paths`.
-        kind = what[0]
-        root = where[3]
-        top = Path(where[4].replace("\\040", " "))
         below = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
         for group in (below, *below.parents):
             for name in _LIMIT_FILES[kind]:

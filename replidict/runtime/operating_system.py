@@ -145,7 +145,7 @@ if sys.platform == "win32":
 
 
 def count_wakeups() -> int:
-    """Return how often the calling thread has slept and been woken. Only Linux tells, so it is 0 elsewhere."""
+    """Return how often the calling thread has slept and been woken. Only Linux reports that, so it is 0 elsewhere."""
     if sys.platform == "linux":
         return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
     return 0
@@ -381,7 +381,7 @@ def listen_alone(sock: socket.socket) -> None:
 
 def unacknowledged_bytes(sock: socket.socket) -> int:
     """Return how many bytes a TCP socket has accepted that have not reached the other machine, or 0 if the system
-    doesn't tell."""
+    doesn't report that."""
     with ignoring(OSError):
         if sys.platform == "linux":
             return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)

@@ -1,4 +1,4 @@
-"""Paths that users give: what `~` means, and which ones seem to be meant for another machine."""
+"""Expands `~` in the paths that users give, and warns of paths that look remote, such as `host:path`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Notices when this process does not run, so that errors can name that as the cause instead of blaming the cluster.
 
 A process does not run while it is stopped, suspended or swapped out, or while one thread holds the GIL in a long native
-call. In each case, a thread that sleeps for a short time wakes up late. While any dict is open, a thread that waits for
-log lines does that. The node's own thread can't tell, because a slow disk delays it, too.
+call. In each case, a thread that sleeps for a short time wakes up late. While any dict is open, the logging thread
+sleeps in this way between log lines. The node's own thread can't tell, because a slow disk delays it, too.
 
 Any thread may ask for the recent pauses. There is no lock.
 """

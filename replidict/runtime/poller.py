@@ -1,4 +1,4 @@
-"""PySyncObj's poller, and one on top of it that stays fast with hundreds of idle sockets."""
+"""Pollers that build on PySyncObj's, and that work and stay fast with hundreds of idle sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from replidict.runtime.fork_hooks import process_id
 __all__ = ["POLL_EVENT_TYPE", "Poller", "make_poller"]
 
 FEW = 32
-"""How many descriptors are watched with `poll`, which pays for each of them in every call."""
+"""How many descriptors are watched with `poll`, whose cost grows with their number."""
 
 Callback = Callable[[int, int], object]
 

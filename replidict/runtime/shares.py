@@ -3,7 +3,7 @@
 Rules:
 
 1. Tokens leave an eighth of the resource to callers without a token.
-2. A token gets more only if it would then hold no more than all tokens have left so far. So it can take about half of
+2. After a request, a token may hold no more than was still free for tokens before it. So a token can take about half of
    what the other tokens don't use.
 """
 

@@ -1,4 +1,4 @@
-"""Reports SIGTERM and Ctrl-C to the calls that run until such a signal arrives.
+"""Delivers SIGTERM and Ctrl-C to long-running calls, such as a queue's worker, that run until they are stopped.
 
 Rules:
 
@@ -8,7 +8,7 @@ Rules:
 3. A signal that is ignored, or whose handler was not installed by Python, is left alone.
 4. A forked child gets the earlier handlers back, so that `Process.terminate` still ends it.
 5. One request to stop may arrive twice: systemd and Ctrl-C signal every process of a group, and a launcher in that
-   group, such as `timeout`, passes its own signal on. `StopRequests` tells such a copy from a second request.
+   group, such as `timeout`, passes its own signal on. `StopRequests` recognizes such a duplicate.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from replidict.runtime.fork_hooks import in_forked_child
 from replidict.runtime.threads import clock
 
 SAME_REQUEST = 1.0
-"""Signals that arrive within this many seconds of the first one are copies of it (rule 5)."""
+"""Signals that arrive within this many seconds of the first one count as duplicates of it."""
 
 _SIGNALS = signal.SIGTERM, signal.SIGINT
 _listeners: dict[object, Callable[[int], object]] = {}
@@ -35,7 +35,7 @@ _earlier: dict[int, Any] = {}
 
 
 class StopRequests:
-    """Tells a second request to stop from a copy of the first one (rule 5)."""
+    """Distinguishes a second request to stop from a duplicate of the first signal."""
 
     first: float | None = None
     """When the first request arrived."""

@@ -260,7 +260,7 @@ class OwnThread:
             try:
                 threading.stack_size(STACK_BYTES)
                 if in_node_thread():
-                    _thread.start_new_thread(self._run, ())  # rule 3
+                    _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                 else:
                     taken[0].start()
             finally:
@@ -483,7 +483,10 @@ class Workers:
             return False
         self._work[key] = work
         self._signals.put(None)
-        if self._closed or (len(self._idle) < len(self._work) and not self._start() and not self._threads):
+        if self._closed:
+            return not self.withdraw(key)
+        needs_thread = len(self._idle) < len(self._work)
+        if needs_thread and not self._start() and not self._threads:  # no thread will ever run the job
             return not self.withdraw(key)
         return True
 
@@ -530,6 +533,7 @@ class Workers:
                 self._start()
 
     def _next(self, place: int) -> Callable[[], object] | None:
+        """Wait for a job. Returns None if the thread should exit, because it is idle or the pool is closed."""
         while not self._closed:
             self._idle.add(place)
             try:

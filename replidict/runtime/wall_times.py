@@ -1,4 +1,4 @@
-"""Tells whether a stored wall time can be right. Times are in seconds since the epoch.
+"""Checks whether a stored wall time is plausible. Times are in seconds since the epoch.
 
 The present time may be wrong as well, so a caller that replaces a stored time must also work if it was the right one.
 """
@@ -12,7 +12,7 @@ TOLERANCE = 60.0
 """By how many seconds the clocks of two machines may differ before one of them counts as wrong."""
 
 SCHEDULE_TOLERANCE = 3600.0
-"""The same for a schedule with fixed times. It rather waits this long than run twice for the same time."""
+"""The same for a schedule with fixed times. Waiting this long is better than running twice for the same time."""
 
 
 def is_unset(stored: float, now: float) -> bool:
@@ -21,5 +21,6 @@ def is_unset(stored: float, now: float) -> bool:
 
 
 def is_impossible(stored: float, now: float, tolerance: float = TOLERANCE) -> bool:
-    """Whether a time is unset, or has not come yet. A clock that has not been set can't tell that of one that has."""
+    """Whether a stored time is unset, or lies in the future. If the present clock is the one that is unset, a later
+    time doesn't count as being in the future."""
     return is_unset(stored, now) or (stored > now + tolerance and not is_unset(now, stored))

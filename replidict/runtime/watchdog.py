@@ -35,7 +35,7 @@ INTERVAL = 0.5
 """How often `Watchdog.check` must be called, in seconds."""
 
 LATE = 0.2
-"""A check that comes this many seconds late does not count (rule 2)."""
+"""A check that comes this many seconds late does not count, because the whole process may have been paused."""
 
 LOOK_AFTER = 2.0
 """The thread's stack is not examined until a turn has lasted this many seconds. An idle turn lasts up to one."""

@@ -150,8 +150,8 @@ class Clients:
     def __len__(self) -> int:
         return len(self._clients)
 
-    def come(self, connection: SocketConnection, now: float) -> None:
-        """Add an authenticated client."""
+    def add(self, connection: SocketConnection, now: float) -> None:
+        """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id
         while not self._places.take(token_id, CLIENTS_MAX):
             is_full = self._places.is_within_share(token_id, CLIENTS_MAX)
@@ -166,7 +166,7 @@ class Clients:
         self._clients[self._last] = ClientState(connection, now, token)
         connection.client = self._last
 
-    def gone(self, number: int) -> None:
+    def remove(self, number: int) -> None:
         """Remove a client that was disconnected."""
         client = self._clients.pop(number)
         self._places.give_back(client.token_id)
@@ -179,7 +179,7 @@ class Clients:
         client = self._clients[number]
         size = sum(map(_size_of, msgspec.structs.astuple(request)))
         if request.id in client.under_way or not request.id:
-            self._disconnect_with_error(client.connection, f"the id {request.id} can't be used (again)")
+            self._disconnect_with_error(client.connection, f"the request id {request.id} is invalid or in use")
         elif self._listener is None:
             self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
         elif (ended := self._ended(client)) is not None:
@@ -215,14 +215,17 @@ class Clients:
         return "sent"
 
     def check_room(self, number: int) -> None:
-        """Enforce rule 3 after this client's buffers have grown."""
+        """Disconnect clients while all their buffers together use too much memory. Call this after this client's
+        buffers have grown."""
         client = self._clients.get(number)
         while client is not None and client.held and sum(each.held for each in self._clients.values()) > self.room:
             large = [each for each in self._clients.values() if each.held > BYTES_MAX // CLIENTS_MAX]
             victim = min(large, key=lambda each: (each.token is None, max(each.since, each.connection.heard_at)))
             if victim.connection.idle:
                 victim.connection.session.forget()
-                self._disconnect_with_error(victim.connection, "too much is asked at once, by several: try again")
+                self._disconnect_with_error(
+                    victim.connection, "the requests of all clients together take too much memory: try again"
+                )
             else:
                 self._drop(victim.connection, "stalled", "the unsent answers to all clients take too much memory")
 
@@ -238,7 +241,7 @@ class Clients:
         return hello.release
 
     def check_tokens(self) -> None:
-        """Enforce rule 8. Call this regularly."""
+        """Fail the reads of clients whose token has ended, and disconnect those clients. Call this regularly."""
         for number in list(self._clients):
             self._end_requests(number)
 
@@ -254,6 +257,7 @@ class Clients:
         return None
 
     def _end_requests(self, number: int) -> None:
+        """If a client's token has ended, fail its reads, and disconnect it once its writes are answered."""
         client = self._clients.get(number)
         if client is None or (ended := self._ended(client)) is None:
             return
@@ -286,9 +290,9 @@ class Clients:
             if now >= asked.begin_by:
                 self._on_over(number, asked.request)
         if not connection.idle:
-            return client.since + STALL_MAX, "stalled", "it does not take its answers"
+            return client.since + STALL_MAX, "stalled", "it does not read its answers"
         if connection.session.held:
-            return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of what it asks"
+            return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of a request"
         return client.since + IDLE_MAX, "dropped", "it is idle"
 
     def needs_pings(self, number: int) -> bool:
@@ -300,7 +304,7 @@ class Clients:
 
     def _disconnect(self, connection: SocketConnection, last: FailedAnswer) -> None:
         if connection.session.token_id is not None and connection.queued > BYTES_MAX // CLIENTS_MAX:
-            self._drop(connection, "dropped", last.text)  # rule 3 would no longer count its unsent answers
+            self._drop(connection, "dropped", last.text)  # `check_room` would no longer count its unsent answers
         else:
             self._part(connection, self.frame(last))
 
@@ -339,8 +343,8 @@ def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | N
     waiting = unauthenticated(connections)
     if len(waiting) < UNAUTHENTICATED_MAX:
         return None
-    [(crowd, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
-    of_host = [each for each in waiting if _host(each.remote) == crowd]
+    [(busiest_host, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
+    of_host = [each for each in waiting if _host(each.remote) == busiest_host]
     least = min(map(_progress, of_host))
     return random.choice([each for each in of_host if _progress(each) == least])
 

@@ -1,4 +1,4 @@
-"""The throwaway certificate with which a node encrypts the connections of those who have a secret or a token.
+"""The throwaway TLS certificate that a node presents to peers and clients that authenticate with a secret or a token.
 
 Nobody verifies this certificate, so its name and dates mean nothing. Instead, both proofs of the handshake cover it
 (see `proofs`). Its key exists only in the node's memory.
@@ -66,8 +66,11 @@ def _issue(password: bytes) -> tuple[bytes, bytes]:
 
 
 def _load(context: ssl.SSLContext, pem: bytes, password: bytes) -> None:
-    """`ssl` reads keys only from files. Linux has files in memory, which also work on a read-only file system.
-    Elsewhere, a temporary file exists for a moment. It is useless without the password, which is never stored."""
+    """Load a certificate and its key into a context.
+
+    `ssl` reads keys only from files. Linux has files in memory, which also work on a read-only file system.
+    Elsewhere, a temporary file exists for a moment. It is useless without the password, which is never stored.
+    """
     if (memfd_create := getattr(os, "memfd_create", None)) is not None:
         with suppress(OSError), open(memfd_create("replidict"), "wb", buffering=0) as memory:  # /proc may be missing
             memory.write(pem)

@@ -69,9 +69,9 @@ class Pair:
         self.targets: list[Target] = []
         """The socket addresses that this side has yet to try."""
         self.remembered: list[Target] = []
-        """The last answer to a lookup of `address` (rule 4)."""
+        """The result of the last lookup of `address`. It is used while a new lookup fails or hangs."""
         self._pause = PAUSE_FIRST
-        self._turned_at = now  # when `live` was last opened or lost
+        self._changed_at = now  # when `live` was last opened or lost
         self._logged: set[str] = set()  # the kinds of failures logged since the last connection
         self._met = False  # whether the peer has ever connected
         self._missed_since = inf
@@ -95,15 +95,15 @@ class Pair:
             self._logged.clear()
 
     def should_call(self, now: float) -> bool:
-        """Whether this side should connect now (rule 1)."""
+        """Whether this side should connect now. The side with the smaller address first waits for the other one."""
         if self.live is not None or self.calling is not None or self.coming is not None or self.address == self._me:
             return False
-        return self.greater or now >= self._turned_at + MISSED_CALL
+        return self.greater or now >= self._changed_at + MISSED_CALL
 
     def crossed(self, now: float) -> bool:
         """Whether to refuse a connection from the peer, because this side has only just opened its own (rule 2)."""
         mine = self.live is not None and self.live.called is not None
-        return self.greater and mine and now < self._turned_at + MISSED_CALL
+        return self.greater and mine and now < self._changed_at + MISSED_CALL
 
     def opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
@@ -111,7 +111,7 @@ class Pair:
         self.live = connection
         self.calling = None
         self.coming = None
-        self._turned_at = now
+        self._changed_at = now
         self.targets = []
         self._pause = PAUSE_FIRST
         self._logged.clear()
@@ -121,9 +121,9 @@ class Pair:
 
     def lost(self, now: float, why: str) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
-        brief = now < self._turned_at + MISSED_CALL
+        brief = now < self._changed_at + MISSED_CALL
         self.live = None
-        self._turned_at = now
+        self._changed_at = now
         self._why_lost = why
         self._wait(now)
         return brief
@@ -132,7 +132,7 @@ class Pair:
         """Return why there is no connection, or an empty string if nothing is known yet. Thread-safe."""
         if not self._why_lost:
             return self.why_failed
-        lost = f"the connection ended {now - self._turned_at:.0f} s ago: {self._why_lost}"
+        lost = f"the connection ended {now - self._changed_at:.0f} s ago: {self._why_lost}"
         return f"{lost}; since then: {self.why_failed}" if self.why_failed else lost
 
     def unreachable(self, now: float, code: str) -> int | None:
@@ -171,7 +171,7 @@ class Pair:
 
 LINES_PER_PEER = 5  # the maximum number of log lines per minute for each peer and log level
 LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
-LOOKUP_PATIENCE = 0.1  # how long to wait for a lookup before the previous answer is used, in seconds
+LOOKUP_TIMEOUT = 0.1  # how long to wait for a lookup before the previous answer is used, in seconds
 PROBE_INTERVAL = 0.002  # how often to check whether a probe has finished, in seconds
 LOOKUP_JOIN = 2.0  # how long `close` waits for lookups and probes, in seconds
 
@@ -226,7 +226,7 @@ class Dialing:
             peer.lookup = self._begin(partial(look_up, host, port), "replidict-lookup")
             peer.looked_up_since = now
         if not peer.lookup.done():
-            if not peer.remembered or now < peer.looked_up_since + LOOKUP_PATIENCE:
+            if not peer.remembered or now < peer.looked_up_since + LOOKUP_TIMEOUT:
                 return []
             return self._fall_back(peer, now, f"DNS is slow to answer for {host!r}")
         lookup = peer.lookup
@@ -314,8 +314,10 @@ def refuses(host: str, port: int, timeout: float) -> bool:
             codes |= {_call(target, timeout)} - _UNUSABLE
             if codes - {errno.ECONNREFUSED}:
                 break
-        if codes == {errno.ECONNREFUSED} or None in codes:
-            return None not in codes
+        if None in codes:  # no answer
+            return False
+        if codes == {errno.ECONNREFUSED}:
+            return True
         time.sleep(ROUND_INTERVAL)
     return False
 

@@ -40,7 +40,8 @@ VERSION = 1
 """The version of the protocol. Both ends of a connection must have the same one."""
 
 LEGACY_LEVEL_MAX = 6
-"""The most that `Hello.level` says, because a leader of 0.6.0 ignores the holds of peers with a higher level."""
+"""The highest value that is sent in `Hello.level`, because a leader of 0.6.0 ignores the holds of peers with a higher
+level."""
 NONCE_BYTES = 32
 
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
@@ -291,13 +292,13 @@ class WireSession:
         self.is_client = not me.address
         """Whether one of the two sides is a client."""
         self.keeps_copy = False
-        """Whether that client is a connected process (rule 8)."""
+        """Whether that client is a connected process, which exchanges `copy_messages` instead of requests."""
         self.proven = False
         """Whether the peer has authenticated as a node of this cluster."""
         self.token_id: str | None = None
         """The id of the token with which a client has authenticated. None for all other peers."""
         self.old_secret = False
-        """Whether the caller has proved another secret than this side's first."""
+        """Whether the caller has authenticated with one of this side's older secrets."""
         self.names_token = False
         """Set while the peer's `Hello` names a token. The owner must then call `answer_token`, or refuse it."""
         self.unwelcome: str | None = None
@@ -451,8 +452,8 @@ class WireSession:
         return data if self.tls is None else self.tls.encrypt(data)
 
     def _sniff(self, first: int) -> None:
-        """Detect from the first byte whether the peer begins with TLS, as it must exactly if this side is in TLS mode.
-        The holder of a token never does."""
+        """Check from the first byte that the peer begins with TLS if, and only if, this side is in TLS mode. A client
+        with a token always begins in plain text."""
         self.heard = True
         # The first byte is 0 in a handshake frame, and 20 to 23 in a TLS record.
         if first != 0 and not 20 <= first <= 23:
@@ -472,7 +473,7 @@ class WireSession:
         """Take one step of the handshake (see the diagram above). Returns True after the last one."""
         calling = self._called is not None
         if self.state is SessionState.AWAIT_TLS or self.names_token:
-            self._read(body)
+            self._read(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
         if self.state is SessionState.AWAIT_HELLO:
             self._on_hello(body)
@@ -497,6 +498,7 @@ class WireSession:
         return True
 
     def _on_hello(self, body: bytearray) -> None:
+        """Check the peer's `Hello`, answer it if this side is the acceptor, and go on to TLS or to the proofs."""
         hello = self._read_hello(body)
         self._check_hello(hello)
         self._peers_hello = bytes(body)
@@ -526,6 +528,7 @@ class WireSession:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
             as_saved = self.peer.release.level < TYPED_LEVEL
+            # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
             key = self._keys[1 if as_saved else 0] if self._keys else security.stretch(self.peer.cluster_id, as_saved)
             self._sides = sides_of(key, transcript)
         else:
@@ -583,42 +586,48 @@ class WireSession:
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
         me = self._me
-        it = printable(hello.address) or "a client"
+        other = printable(hello.address) or "a client"
         calling = self._called is not None
         if hello.release.level < OLDEST.level:
-            self._refuse("version", f"{it} runs replidict {hello.release.version}, and {me.address or 'this client'} "
-                         f"{THIS.version}, which talks to {OLDEST.version} and later: upgrade it")  # fmt: skip
-        self._check_mode(hello, it)
-        caller, cluster_id = (me, hello.cluster_id) if calling else (hello, me.cluster_id)
+            self._refuse("version", f"{other} runs replidict {hello.release.version}, and "
+                         f"{me.address or 'this client'} {THIS.version}, which talks to {OLDEST.version} and later: "
+                         "upgrade it")  # fmt: skip
+        self._check_mode(hello, other)
+        caller = me if calling else hello
+        called_cluster_id = hello.cluster_id if calling else me.cluster_id
         self.is_client = not caller.address
         if not self.is_client and not me.cluster_id:
             self._refuse("early", f"{me.address} is not a member of any cluster yet")
         if not self.is_client and hello.cluster_id in me.old_clusters:
-            self._refuse("cluster", f"{it} belongs to another cluster: the old one, from which {me.address} was "
+            self._refuse("cluster", f"{other} belongs to another cluster: the old one, from which {me.address} was "
                          "recovered. To bring that node back, empty its directory")  # fmt: skip
-        if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
-            self._refuse("cluster", f"{it} belongs to another cluster than {me.address or 'this client'}: check "
+        accepts_any_cluster = self.is_client and not caller.cluster_id
+        if caller.cluster_id != called_cluster_id and not accepts_any_cluster:
+            self._refuse("cluster", f"{other} belongs to another cluster than {me.address or 'this client'}: check "
                          "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
                          "running cluster, use join=")  # fmt: skip
         if hello.address == me.address:
-            self._refuse("address", f"two nodes go by the address {it}: give each its own address=")
+            self._refuse("address", f"two nodes go by the address {other}: give each its own address=")
         if self.is_client:
             if not calling and hello.node_id:
                 self._refuse("address", "a node needs an address, and a client has no node id")
             if self._any_name:
                 self._check_name(hello.address)
             self.keeps_copy = caller.keeps_copy
-            self._decode = _undecoded if self.keeps_copy else decode_answer if calling else decode_request
+            if self.keeps_copy:
+                self._decode = _undecoded
+            else:
+                self._decode = decode_answer if calling else decode_request
         elif not calling:
             self._check_name(hello.address)
         elif hello.address != self._called:
-            self._refuse("address", f"the node at {self._called} calls itself {it}: spell addresses the same on "
+            self._refuse("address", f"the node at {self._called} calls itself {other}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
         elif self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's
-            self._refuse("moved", f"another member has the address {it} now")
+            self._refuse("moved", f"another member has the address {other} now")
         self.peer = hello
 
-    def _check_mode(self, hello: Hello, it: str) -> None:
+    def _check_mode(self, hello: Hello, other: str) -> None:
         """Refuse a peer that protects the connection in another way than this side."""
         security = self._security
         me = self._me.address or "this client"
@@ -632,8 +641,8 @@ class WireSession:
         elif security.mode == "tls" and self.tls is None:
             self._refuse_for_tls()
         elif hello.mode != security.mode:
-            self._refuse("mode", f"{me} is in mode {security.mode!r} and {it} in mode {hello.mode!r}: give nodes and "
-                         "clients the same tls= or secret=")  # fmt: skip
+            self._refuse("mode", f"{me} is in mode {security.mode!r} and {other} in mode {hello.mode!r}: "
+                         "give nodes and clients the same tls= or secret=")  # fmt: skip
 
     def _check_name(self, address: str) -> None:
         """Refuse the peer if `address` is invalid or doesn't match the peer's TLS certificate."""

@@ -1,4 +1,4 @@
-"""Stands in for the Unix socket of a node's directory on Windows: a TCP port on loopback, and a file with its key.
+"""Replaces the Unix socket in a node's directory on Windows, with a TCP port on loopback and a file that holds a key.
 
 Rules:
 
@@ -55,7 +55,7 @@ PROVE_WITHIN = 3.0
 """How long each side waits for the other one's proof, in seconds."""
 
 UNPROVEN_MAX = 128
-"""How many callers may owe their proof. Beyond that, those that came first are disconnected."""
+"""How many connections may be waiting to authenticate. Beyond that, those that came first are disconnected."""
 
 
 def _sides(key: bytes, callers_nonce: bytes, listeners_nonce: bytes) -> tuple[Side, Side]:
@@ -154,7 +154,8 @@ class LoopbackEntrance:
         return self._callers.pop(fd).sock
 
     def step(self) -> None:
-        """Disconnect the callers that are late, or too many. Don't call this during a poll."""
+        """Disconnect callers whose proof has timed out, and the oldest ones if there are too many. Don't call this
+        during a poll."""
         for fd, caller in list(self._callers.items()):
             if len(self._callers) > UNPROVEN_MAX or clock() >= caller.deadline:
                 self._take(fd).close()

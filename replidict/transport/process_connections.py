@@ -1,4 +1,4 @@
-"""The TCP connections between a node and its connected processes: either end of one, and how a process opens them."""
+"""Both ends of a TCP connection between a node and a connected process, and the dialer that opens it."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class TcpDialer:
 
     def __init__(self, poller: Poller, security: Security) -> None:
         self._security = security
-        self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=_ignore, moved=_ignore, ended=_ignore)
+        self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=_ignore, on_data=_ignore, ended=_ignore)
         self._lookups: dict[str, CallInThread[list[Target]]] = {}
 
     def resolve(self, address: str) -> list[Target] | None:

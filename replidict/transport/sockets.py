@@ -270,11 +270,13 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
             return sockets
     for sock in sockets:
         sock.close()
-    advice = {
+    advice_by_code = {
         errno.EADDRINUSE: "another process listens there, perhaps this very node: stop it, or choose another port",
         errno.EADDRNOTAVAIL: "this machine has no such address: " + ("choose one that it has" if listen else elsewhere),
-        errno.EACCES: "this user may not: choose a port above 1023",
-    }.get(failed.errno or 0 if failed else 0, "choose another address")
+        errno.EACCES: "this user may not use that port: choose a port above 1023",
+    }
+    code = 0 if failed is None else failed.errno or 0
+    advice = advice_by_code.get(code, "choose another address")
     raise ReplidictError(f"{where}: {reason(failed)}: {advice}") from failed
 
 
@@ -377,7 +379,7 @@ class Traffic:
     """The connections of one node.
 
     `on_event` is called with each message that a session yields, unless the connection has its own `on_message`.
-    `moved` is called after a client or an unauthenticated peer has sent data, and after a peer has sent an incomplete
+    `on_data` is called after a client or an unauthenticated peer has sent data, and after a peer has sent an incomplete
     message. When a connection has failed, `ended` is called with an error code, the error message, and whether the peer
     sent this error.
     """
@@ -389,14 +391,14 @@ class Traffic:
         *,
         handshake_timeout: float,
         on_event: Callable[[SocketConnection, Received | Opened], None],
-        moved: Callable[[SocketConnection], None],
+        on_data: Callable[[SocketConnection], None],
         ended: Callable[[SocketConnection, str, str, bool], None],
     ) -> None:
         self._poller = poller
         self._clock = clock
         self._handshake_timeout = handshake_timeout
         self._on_session_event = on_event
-        self._moved = moved
+        self._on_data = on_data
         self._ended = ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
@@ -434,7 +436,7 @@ class Traffic:
             connection.on_wire = memoryview(data)[sent:]
             self._flush(connection)
 
-    def say(self, connection: SocketConnection) -> None:
+    def send_output(self, connection: SocketConnection) -> None:
         """Send the frames that the session itself has generated, such as handshake frames."""
         for framed in connection.session.take_output():
             connection.queue(framed)
@@ -469,18 +471,18 @@ class Traffic:
         if connection is None or connection.dead:
             return
         if connection.connecting:
-            self._arrive(connection)
+            self._finish_connecting(connection)
             return
         if mask & _WRITE:
             self._flush(connection)
             if connection.on_activity is not None:
                 connection.on_activity()
         if not self.handshakes_left and connection.called is None and connection.session.state in _BEFORE_PROOFS:
-            return  # rule 4
+            return  # more TLS handshakes in this tick would delay heartbeats
         if mask & _READ and not connection.dead:
             self._read(connection)
 
-    def _arrive(self, connection: SocketConnection) -> None:
+    def _finish_connecting(self, connection: SocketConnection) -> None:
         """Start the session if the socket is now connected."""
         try:
             if not connected(connection.sock):
@@ -493,9 +495,10 @@ class Traffic:
         connection.deadline = self._clock() + self._handshake_timeout
         self._subscribe(connection)
         connection.session.start()
-        self.say(connection)
+        self.send_output(connection)
 
     def _read(self, connection: SocketConnection) -> None:
+        """Read once from a socket, pass on the complete messages, and send what the session has to answer."""
         room = READ_BYTES_UNAUTHENTICATED if connection.on_message is None else READ_BYTES
         try:
             data = self._buffer.receive(connection.sock, room)
@@ -521,17 +524,18 @@ class Traffic:
                 if connection.dead or (connection.parting and connection.session.farewell is None):
                     return
         except WireError as error:
-            self.say(connection)
+            self.send_output(connection)
             self.fail(connection, error.code, error.text, error.by_peer)
         else:
             if connection.session.output or connection.session.state is not SessionState.OPEN:
                 taken = connection.taken
                 tls = connection.session.tls
-                self.say(connection)
-                if connection.called is None and tls is not None and not tls.up and connection.taken > taken:
+                self.send_output(connection)
+                is_accepting_tls = connection.called is None and tls is not None and not tls.up
+                if is_accepting_tls and connection.taken > taken:
                     self.handshakes_left -= 1
             if connection.node is None or connection.session.incomplete:
-                self._moved(connection)
+                self._on_data(connection)
 
     def _flush(self, connection: SocketConnection) -> None:
         waited = connection.wants_write

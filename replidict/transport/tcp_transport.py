@@ -74,7 +74,7 @@ class MemberInterface(Protocol):
         """Return the index of the last entry in this node's log."""
 
     def lineage(self) -> Lineage:
-        """Return which history this node has, and how recent its list of members is."""
+        """Return what identifies this node's history, and how recent its list of members is."""
 
     def has_missed_changes(self, theirs: Lineage) -> bool:
         """Whether a node with this lineage has a later list of this cluster's members."""
@@ -214,7 +214,7 @@ class TcpTransport(Transport):
         self._certificate = make_certificate() if security.mode == "secret" else None
         self._peers: dict[str, Pair] = {}
         self._traffic = Traffic(
-            poller, clock, handshake_timeout=timeouts.handshake, on_event=self._on_event, moved=self._moved,
+            poller, clock, handshake_timeout=timeouts.handshake, on_event=self._on_event, on_data=self._on_data,
             ended=self._ended,
         )  # fmt: skip
         self._connections = self._traffic.connections
@@ -339,6 +339,7 @@ class TcpTransport(Transport):
             self.due = min(self.due, now + PROBE_INTERVAL)
 
     def _check_connections(self, now: float) -> None:
+        """Check tokens and timeouts, and connect to the peers that have no connection."""
         self._wake = now + PING_INTERVAL
         if self._listener is not None:
             self._listener.tick(now)
@@ -401,7 +402,7 @@ class TcpTransport(Transport):
             assert connection.client is not None and isinstance(event, Request)
             self.clients.on_message(connection.client, event, connection.heard_at)
 
-    def _moved(self, connection: SocketConnection) -> None:
+    def _on_data(self, connection: SocketConnection) -> None:
         """Called after a peer has sent an incomplete message, or a client or an unauthenticated peer has sent data."""
         session = connection.session
         if connection.node is not None:
@@ -424,38 +425,45 @@ class TcpTransport(Transport):
     def _open(self, connection: SocketConnection) -> None:
         """Called when both sides have accepted each other. Tells the engine about a new peer, and `Clients` about a new
         client. A non-member is sent the list of members and then disconnected."""
-        # The session has already sealed some frames of its own, so these must be queued before any others.
-        self._traffic.say(connection)
+        # The session has already generated some frames of its own, so these must be queued before any others.
+        self._traffic.send_output(connection)
         session = connection.session
         now = self._clock()
         assert session.peer is not None
         if connection.dead:
             return
-        if (token_id := session.token_id) is not None and (
-            self._programs.verifier_of(token_id) is None
-            or (session.keeps_copy and not self.token_gate.add_process(connection, token_id))
-        ):  # this has changed during the handshake, and the program's next attempt is refused with the reason
+        if session.token_id is not None and not self._admit_token(connection, session.token_id):
+            # This has changed during the handshake. The program's next attempt is refused with the reason.
             self._traffic.fail(connection, "dropped", "its token is no longer accepted")
             return
         if session.keeps_copy:
             self._programs.on_process(ProcessConnection(self._traffic, connection))
             return
         if session.is_client:
-            self.clients.come(connection, now)
+            self.clients.add(connection, now)
             return
         if session.farewell is not None:
             if not _is_forgotten(session):  # the leader adds such a node again, and logs that
-                self._complain(connection, "member", session.unwelcome or "")
+                self._log_refusal(connection, "member", session.unwelcome or "")
             self._send_and_close(connection, frame(encode(session.farewell)))
             return
-        peer = self._pair_of(session.peer)
-        process = session.peer.process
+        self._open_peer(connection, session.peer, now)
+
+    def _admit_token(self, connection: SocketConnection, token_id: str) -> bool:
+        """Check that a token is still valid and, for a connected process, take one of its places."""
+        if self._programs.verifier_of(token_id) is None:
+            return False
+        return not connection.session.keeps_copy or self.token_gate.add_process(connection, token_id)
+
+    def _open_peer(self, connection: SocketConnection, hello: Hello, now: float) -> None:
+        """Make this the connection to a member, in place of any other, and tell the engine."""
+        peer = self._pair_of(hello)
         if peer is None or peer.node.id in self._cut:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
         address = peer.node.id
         # Ask again, because another process may have connected, or the roster grown, since this one was admitted.
-        if (refused := refusal(self._engine, address, session.peer, is_last_check=True)) is not None:
+        if (refused := refusal(self._engine, address, hello, is_last_check=True)) is not None:
             self._traffic.fail(connection, *refused)
             return
         if peer.live is not None:
@@ -464,12 +472,12 @@ class TcpTransport(Transport):
         self._dialing.probes.pop(address, None)
         if peer.calling is not None and peer.calling is not connection:
             self._traffic.fail(peer.calling, "replaced", "the peer made one first")
-        peer.opened(connection, session.peer.address, now)
+        peer.opened(connection, hello.address, now)
         connection.node = peer.node
         connection.on_message = partial(self._engine.on_message, address)
         self._announced[address] = connection
         self._dialing.connected(peer.address, now)
-        self._engine.identify(address, process, peer.address)
+        self._engine.identify(address, hello.process, peer.address)
         self._onNodeConnected(peer.node)
 
     def _pair_of(self, hello: Hello) -> Pair | None:
@@ -505,7 +513,7 @@ class TcpTransport(Transport):
             if peer.coming is connection:
                 peer.coming = None
         if connection.client is not None:
-            self.clients.gone(connection.client)
+            self.clients.remove(connection.client)
             connection.client = None
 
     def _report_lost(self, address: str) -> None:
@@ -527,7 +535,7 @@ class TcpTransport(Transport):
             self._engine.on_duplicate(hello.address, text)
         peer = next((each for each in self._peers.values() if connection in (each.live, each.calling)), None)
         if peer is None:
-            self._complain(connection, code, text)
+            self._log_refusal(connection, code, text)
             return
         now = self._clock()
         if peer.live is connection:
@@ -544,7 +552,7 @@ class TcpTransport(Transport):
                 self._dialing.failed(peer, now, code, f"it refuses this node: {text}" if by_peer else text)
                 self._wake = min(self._wake, peer.due)
 
-    def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
+    def _log_refusal(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
         engine has refused the process, which the engine logs itself."""
         if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early", "left", "moved"):

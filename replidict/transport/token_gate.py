@@ -1,4 +1,5 @@
-"""Decides whether a node goes on with the handshake of a token's holder, and limits what its processes can occupy.
+"""Accepts or refuses connections that authenticate with an access token, and limits the connections and memory that one
+token can use.
 
 A node has no verifier for a token that it doesn't know, so it signs the refusal with the cluster's random identity,
 which programs learn when they connect. So a node of another cluster at a reused address can't stop a running program. A
@@ -37,8 +38,8 @@ UNKNOWN = "the cluster doesn't know this token: it is wrong, was revoked or has 
 
 
 class ProgramListener:
-    """What a transport asks its node about the programs that connect, and tells it of them. It calls these methods in
-    the node's thread. This base class knows no token, and serves no process."""
+    """The node's interface for the programs that connect. The transport calls these methods in the node's thread. This
+    base class knows no token, and serves no process."""
 
     def on_process(self, connection: ProcessConnection) -> None:
         """Serve or close the connection of a process that has authenticated."""
@@ -62,20 +63,20 @@ class ProgramListener:
 
 
 class TokenGate:
-    """The connections of the holders of tokens to one node."""
+    """One node's connections that use an access token."""
 
     def __init__(
         self,
         traffic: Traffic,
         listener: ProgramListener,
-        patience: float,
+        timeout: float,
         max_frame_bytes: int,
         certificate: Certificate | None,
     ) -> None:
-        """A handshake waits for at most `patience` seconds."""
+        """A handshake waits for at most `timeout` seconds."""
         self._traffic = traffic
         self._listener = listener
-        self._patience = patience
+        self._timeout = timeout
         self._room = INCOMPLETE_BYTES + max_frame_bytes
         self._certificate = certificate
         self._making: CallInThread[Certificate] | None = None
@@ -102,22 +103,22 @@ class TokenGate:
             return
         else:
             try:
-                certificate = self._certificate or self._made()
+                certificate = self._certificate or self._new_certificate()
             except SecurityError as error:
                 self._refuse(connection, "refused", str(error))
                 return
             if certificate is not None:
                 session.answer_token(verifier, certificate)
-                self._traffic.say(connection)
+                self._traffic.send_output(connection)
                 return
             why = "this node is still making its certificate: try again"
-        if now >= since + self._patience:
+        if now >= since + self._timeout:
             self._refuse(connection, "behind", why)
         else:
             self.waiting[connection] = since
 
-    def _made(self) -> Certificate | None:
-        """Return the certificate, or None while it is being made (rule 2)."""
+    def _new_certificate(self) -> Certificate | None:
+        """Return the certificate, or None while another thread is still making it."""
         making = self._making or CallInThread(make_certificate, "replidict-certificate")
         self._making = making
         if making.done():
@@ -129,7 +130,7 @@ class TokenGate:
         self._end(connection, connection.session.refusal(code, text))
 
     def _end(self, connection: SocketConnection, error: WireError) -> None:
-        self._traffic.say(connection)
+        self._traffic.send_output(connection)
         self._traffic.fail(connection, error.code, error.text)
 
     def add_process(self, connection: SocketConnection, token_id: str) -> bool:
@@ -139,7 +140,8 @@ class TokenGate:
         return has_place
 
     def check_room(self, connection: SocketConnection, token_id: str) -> None:
-        """Enforce rule 4 after a part of a message has arrived."""
+        """Disconnect a process if the incomplete messages of its token use too much memory. Call this after a part of a
+        message has arrived."""
         if sum(each.session.held for each in self._processes.get(token_id, ())) > self._room:
             self._traffic.fail(connection, "share", "the incomplete messages of its token take too much memory")
 

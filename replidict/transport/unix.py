@@ -42,7 +42,7 @@ PATH_MAX = 100
 """The longest socket path to use, in bytes. Linux accepts up to 107, and other systems up to 103."""
 
 TEMPORARY_MAX = PATH_MAX - len(f"/replidict-12345678/d/{NAME}.new")
-"""The longest path of a temporary folder in which `_linked` has room, in bytes."""
+"""The longest path of a temporary folder for which the result of `_linked` is short enough, in bytes."""
 
 READ_BYTES = 64 * 1024
 """How many bytes are read from a socket at once."""
@@ -97,7 +97,7 @@ def listen(directory: Path) -> socket.socket:
         os.chmod(directory / made, 0o600)
         sock.setblocking(False)
         sock.listen(BACKLOG)
-        os.rename(directory / made, directory / NAME)  # rule 2
+        os.rename(directory / made, directory / NAME)  # atomically replaces the socket of a killed process
     return sock
 
 
@@ -116,7 +116,8 @@ class UnixEntrance:
             self._named = self._path.stat()
 
     def check(self, sock: socket.socket) -> None:
-        """Admit a new caller, or refuse it (rule 1). Raises `OSError` if the connection has failed."""
+        """Admit a new caller if it runs as the same user, and otherwise refuse it. Raises `OSError` if the connection
+        has failed."""
         uid, pid = peer_of(sock)
         if uid == user_id():
             self._admit(sock, pid)
@@ -143,7 +144,7 @@ def call(directory: Path) -> socket.socket:
             sock.connect(path)
         uid, _ = peer_of(sock)
         if uid != user_id():
-            raise StorageError(f"{directory / NAME} is another user's ({uid}): share a directory of your own")
+            raise StorageError(f"{directory / NAME} belongs to another user ({uid}): share a directory of your own")
     return sock
 
 

@@ -581,7 +581,7 @@ async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(
     """While an embedded node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
     d = replidict_dict
     node = node_of(d)
-    monkeypatch.setattr(node, "_is_as_new", lambda: False)
+    monkeypatch.setattr(node, "_has_what_readers_saw", lambda: False)
     node.call_and_wait(node.withhold_copy)
 
     watch = d.aio.watch(snapshot=True)

@@ -228,7 +228,7 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
 
 def test_calls_that_wait_for_the_copy(d):
     """Calls that have waited in vain until the copy may be read are forgotten."""
-    copy_of(d)._is_as_new = lambda: False
+    copy_of(d)._has_what_readers_saw = lambda: False
     copy_of(d).call_and_wait(copy_of(d).withhold_copy)
     set_timeout(d, SHORT)
     assert_steady([d], partial(fail_repeatedly, d, [lambda d, n: d.get(name(n)), _snapshot]))

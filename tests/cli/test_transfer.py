@@ -59,7 +59,7 @@ def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
 
 def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An export contains the state at one moment. Keys that change while it is being sent don't affect it."""
-    monkeypatch.setattr(request_handler, "PIECE_BYTES", 1)
+    monkeypatch.setattr(request_handler, "CHUNK_BYTES", 1)
     node.set_many({str(number): bytes(100_000) for number in range(200)}, ttl=500)
     with client_of(node, timeout=30) as client:
         parts = client.stream(msg.ExportRequest, "")

@@ -206,7 +206,7 @@ def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
     raises `ClosedError`."""
     node.update({number: bytes(100_000) for number in range(300)})
     first = next(client.stream(msg.BackupRequest))  # the rest is never read
-    assert len(first.data) == request_handler.PIECE_BYTES
+    assert len(first.data) == request_handler.CHUNK_BYTES
     with pytest.raises(ClosedError, match="is closed"):
         client.request(msg.GetStatusRequest)
     wait_until(lambda: not left_over(node), "the file is removed")
@@ -297,7 +297,7 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
             assert other.request(msg.GetStatusRequest).status.leader is None
             assert len(other.request(msg.GetMembersRequest).members) == 3
         monkeypatch.setattr(client_module, "GRACE", 60.0)
-        with pytest.raises(NotCommitted, match=r"too busy to begin within 0\.3 s"):
+        with pytest.raises(NotCommitted, match=r"too busy to begin the request within 0\.3 s"):
             client.request(write)
         with client_of(node, timeout=600) as leaves:
             leaves._send(write)

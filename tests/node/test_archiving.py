@@ -322,7 +322,7 @@ def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
 
 
 def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, monkeypatch):
-    monkeypatch.setattr(founding_guard, "PATIENCE", 0.05)
+    monkeypatch.setattr(founding_guard, "LISTING_TIMEOUT", 0.05)
     guard = founding_guard.FoundingGuard(FragileFolder(archive, weather), "")
     with requests_lost(weather) as recover:
         assert "has not answered" in guard.waiting_for()

@@ -270,7 +270,7 @@ def test_restored_with_an_address(d: Dict, tmp_path: Path) -> None:
     with ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost")) as r:
         r["k"] = 1
         assert r.status().is_leader and r.status().peers == ()
-    with pytest.raises(ValueError, match="founded a cluster alone"):
+    with pytest.raises(ValueError, match="created a cluster alone"):
         ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost"), peers=["a:1"])
     with pytest.raises(ValueError, match="address"):
         ReplicatedDict.restore(tmp_path / "b", tmp_path / "r2", address="nowhere")

@@ -192,7 +192,7 @@ def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: boo
     with ReplicatedDict[Any, Any](path, address=own, share=share) as first:
         first["k"] = "v"
         if share:  # the node is already running
-            with pytest.raises(ValueError, match=f"{own} founded a cluster alone"):
+            with pytest.raises(ValueError, match=f"{own} created a cluster alone"):
                 ReplicatedDict[Any, Any](path, address=own, peers=others, share=True)
     with pytest.raises(ValueError, match=f"an empty directory.* leave out peers= .*join={own}"):
         ReplicatedDict[Any, Any](path, address=own, peers=others, share=share)

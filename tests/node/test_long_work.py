@@ -52,7 +52,7 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
         silences.append(0)
         step(self)
 
-    monkeypatch.setattr(long_work, "PIECE", 20)
+    monkeypatch.setattr(long_work, "BATCH_SIZE", 20)
     monkeypatch.setattr(node.machine.coordination, "limit", 20)
     monkeypatch.setattr(RaftNode, "step", step)
     monkeypatch.setattr(node.engine, "keep_alive", lambda: silences.append(0))

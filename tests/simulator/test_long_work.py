@@ -37,7 +37,7 @@ def elections_during_a_slow_clear(monkeypatch, shows_life):
         write(cluster, first, cmd.Update([(encode_key(f"key/{n}"), encode(f"value {n}")) for n in range(KEYS)]))
         term = first.node.engine.state.term
         began = cluster.loop.now
-        monkeypatch.setattr(long_work, "PIECE", PIECE)
+        monkeypatch.setattr(long_work, "BATCH_SIZE", PIECE)
         for machine in cluster.machines.values():
             machine.before_step = lambda node, m=machine: long_work.on_long_work.set(partial(after_piece, m))
         write(cluster, first, cmd.DeletePrefix("key/"))

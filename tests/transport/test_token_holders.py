@@ -290,7 +290,7 @@ def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
         verifier_of = programs.verifier_of
         answers = [None] * 3
         programs.fresh_as_of = lambda: -inf
-        wire.token_gate._patience = 0.0
+        wire.token_gate._timeout = 0.0
         programs.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
         Client(address, security=holding(token), timeout=60).close()
         assert not answers

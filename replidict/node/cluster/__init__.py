@@ -1,1 +1,1 @@
-"""How a node finds, founds or joins its cluster over the network."""
+"""How a node finds, creates or joins its cluster over the network."""

@@ -1,4 +1,4 @@
-"""The thread of a node with `discover=`: looks up the addresses, and asks the nodes there.
+"""The thread of a node with `discover=`: looks up the addresses, and asks the nodes there for their cluster.
 
 Until the node is a member, this thread does the networking for `raft.discovery.founding`. Then it looks for other
 clusters, and for members of its own cluster that the node doesn't know.
@@ -11,7 +11,7 @@ Rules:
 1. Only the node's thread runs the `Newcomer`, so a promise never overlaps with becoming a member.
 2. Addresses are asked in parallel, and each call has a deadline. A lookup that hangs is reported, and another one is
    begun after a while (see `Lookups`).
-3. A node may call itself by another name than the address at which it was found. With TLS, its certificate must be for
+3. A node may claim a different address than the one at which it was reached. With TLS, its certificate must be for
    the address that it claims, as on any incoming connection.
 """
 
@@ -58,6 +58,7 @@ Returned = TypeVar("Returned")
 class _OtherCluster(NamedTuple):
     id: str
     stays: bool
+    """False while it may be the old cluster of a recovery, which stops by itself."""
 
 
 class Discovery(HelperThread):
@@ -132,7 +133,8 @@ class Discovery(HelperThread):
     # -- before the node is a member ----------------------------------------------------------------------------------
 
     def _try_to_enter(self, newcomer: Newcomer) -> None:
-        """Run one round of the newcomer (rule 1)."""
+        """Make one attempt to create or join a cluster. The `Newcomer` runs in the node's thread, and yields the
+        network calls that this thread makes for it."""
         steps = newcomer.round(*self._lookups.result(self._check_running), self._objection)
         result: object = None
 
@@ -167,7 +169,9 @@ class Discovery(HelperThread):
         """Log what the node is waiting for. A short wait is normal, because the nodes don't start at the same time."""
         if self._node.newcomer is None:
             return
-        level = logging.ERROR if newcomer.in_conflict else logging.INFO if seconds < MISSED_AFTER else logging.WARNING
+        level = logging.INFO if seconds < MISSED_AFTER else logging.WARNING
+        if newcomer.in_conflict:
+            level = logging.ERROR
         line = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}")
         now = clock()
         if line != self._logged or now >= self._logged_at + REPEAT_AFTER:
@@ -193,20 +197,22 @@ class Discovery(HelperThread):
             self._node.call(partial(_note_other_cluster, self._node, others, addresses))
 
     def _greet(self, client: Client) -> _OtherCluster | None:
-        """Let a node of another cluster know of this one. From a node of this cluster, learn its address and the
-        current members: all that this node knows may have moved, or have been replaced."""
+        """Find out which cluster a node belongs to. Returns that cluster if it is not this node's.
+
+        A node of another cluster is told of this one. A node of this cluster is asked for its address and the current
+        members, because all the members that this node knows may have moved or been replaced.
+        """
         engine = self._node.engine
         own = self._node.store.member.identity.cluster_id
         if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
             # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
             return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
+        other = None
         if _is_other(client.cluster_id, self._node):
             self._fetch_notices(client)
-        other = (
-            _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
-        )
-        is_needed = engine.state.leader is None if client.cluster_id == own else other is not None and other.stays
-        if is_needed:
+            other = _OtherCluster(client.cluster_id, self._stays(client))
+        seeks_own_leader = client.cluster_id == own and engine.state.leader is None
+        if seeks_own_leader or (other is not None and other.stays):
             answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
             if answer.members is not None and answer.report.cluster_id == own:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
@@ -228,14 +234,12 @@ class Discovery(HelperThread):
                     return
 
     def _stays(self, client: Client) -> bool:
-        """Whether both clusters are going to stay. If one of them has no leader, it may be the old cluster of a
-        recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
+        """Whether this cluster and the client's will both keep running. If one of them has no leader, it may be the old
+        cluster of a recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
         state = self._node.engine.state
         now = clock()
-        if (
-            now - self._found_since.get(client.cluster_id, now)
-            > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout
-        ):
+        seen_for = now - self._found_since.get(client.cluster_id, now)
+        if seen_for > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout:
             return True
         return state.leader is not None and client.request(GetStatusRequest).status.leader is not None
 
@@ -252,8 +256,8 @@ def _is_other(cluster_id: str, node: RaftNode) -> bool:
 
 
 def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[str] = ()) -> None:
-    """Have the status name the addresses in `found`, and no other address that was `asked`. Only the node's thread may
-    call this."""
+    """Update `Status.other_cluster`: add the addresses in `found`, and drop the others that were `asked`. Only the
+    node's thread may call this."""
     now = node.clock()
     settled = set(asked)
     kept = {address: until for address, until in node.other_cluster.items() if now < until and address not in settled}
@@ -267,7 +271,7 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
             raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
     me = node.store.member.identity
-    if request.cluster_id not in ("", me.cluster_id):  # even an old cluster: it names itself only if it stays
+    if request.cluster_id not in ("", me.cluster_id):  # a node sends its cluster's id only if that keeps running
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
         node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
         _note_other_cluster(node, [printable(request.address)])

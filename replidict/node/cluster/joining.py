@@ -52,7 +52,7 @@ class Joiner:
         return self._repeat(lambda client, seconds: self.ask(client, node_id, seconds))
 
     def join_other_cluster(self, cluster_id: str, node_id: str) -> InitialState | None:
-        """Like `join_cluster`, for a founder of the cluster `cluster_id`. Returns None if `member` is of that cluster,
+        """Like `join_cluster`, for a founder of the cluster `cluster_id`. Returns None if `member` is in that cluster,
         which may need the founder's vote to elect a leader."""
 
         def ask_if_other(client: Client, seconds: float) -> InitialState | None:
@@ -61,6 +61,7 @@ class Joiner:
         return self._repeat(ask_if_other)
 
     def _repeat(self, ask: Callable[[Client, float], Returned]) -> Returned:
+        """Connect to `member` and call `ask`, until that succeeds, is refused, or times out."""
         address = self.address
         member = self.member
         seconds = self.seconds
@@ -69,10 +70,10 @@ class Joiner:
         while True:
             give_up_if_cancelled()
             left = max(deadline - clock(), 0.0)
+            elapsed = seconds - left
+            timeout = min(left, max(CALL_SECONDS, elapsed))
             try:
-                with Client(
-                    member, security=self.security, timeout=min(left, max(CALL_SECONDS, seconds - left))
-                ) as client:
+                with Client(member, security=self.security, timeout=timeout) as client:
                     return ask(client, max(deadline - clock(), 0.0))
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
                 unknown = unknown or isinstance(error, OutcomeUnknown)
@@ -81,7 +82,8 @@ class Joiner:
                 kind = SecurityError if isinstance(error, SecurityError) else ReplidictError
                 raise kind(f"{address} can't join the cluster of {member}: {error}") from error
             if clock() + RETRY_PAUSE >= deadline:
-                raise (OutcomeUnknown if unknown else NotCommitted)(
+                timed_out = OutcomeUnknown if unknown else NotCommitted
+                raise timed_out(
                     f"{address} could not join the cluster of {member} within {seconds:g} s: {why}. Start it again, "
                     "with the same directory: it continues from there"
                 ) from why

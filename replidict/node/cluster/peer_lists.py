@@ -1,12 +1,14 @@
-"""Mistakes in `peers=`: lets a founder take a corrected list, and does the networking for `node.founder_check`.
+"""Lets a founder correct a mistake in `peers=` before its first election. Also makes the network calls of
+`node.founder_check`.
 
 Rules:
 
-1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) takes another `peers=`, or `join=`, and
-   with either another `address=`. To the founders on its old list, that is the same as if it were down.
+1. A founder that has promised nothing (`MemberRecord.has_promised_nothing`) accepts a different `peers=`, or `join=`
+   instead. With either, it also accepts a different `address=`. To the founders on its old list, that is the same as if
+   it were down.
 2. At the same address it keeps its node id, which other founders may have pinned. At another one it gets a new id,
    because the directory may be a copy. It forgets its own pins, which belong to the old list.
-3. Given neither, it keeps its members. Otherwise it would found a cluster of one beside that of its peers.
+3. If it is opened with neither, it keeps its members, so that it doesn't create a second cluster on its own.
 4. With `join=`, the file changes only after the node was admitted. If the join fails, the node is not opened.
 """
 
@@ -36,7 +38,8 @@ logger = Logger(__name__)
 
 
 def take_correction(store: Store, address: str, founders: Sequence[str]) -> None:
-    """Make these addresses the node's members, if it may still take them. `founders` includes `address`."""
+    """Make these addresses the node's members, unless it has already voted or stored entries. `founders` includes
+    `address`."""
     if len(founders) == 1 or not store.member.has_promised_nothing:
         return
     identity = store.member.identity
@@ -45,12 +48,17 @@ def take_correction(store: Store, address: str, founders: Sequence[str]) -> None
     if has_same_list and named_among(old, address) == identity.address:
         return
     store.member.begin_anew(address, founded_by(founders)._replace(node_id=_node_id_at(identity, address)))
-    logger.info("%s: has taken the corrected addresses. It was %s, of %s", address, identity.address, ", ".join(old))
+    logger.info(
+        "%s: has taken the corrected addresses. Its address was %s, and its members were %s",
+        address,
+        identity.address,
+        ", ".join(old),
+    )
 
 
 def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
-    """Let a founder join a cluster, if it still may. Returns whether it has joined. Raises the errors of
-    `Joiner.join_cluster`."""
+    """Let a founder join a cluster, unless it has already voted or stored entries. Returns whether it has joined.
+    Raises the errors of `Joiner.join_cluster`."""
     if not store.member.has_promised_nothing:
         return False
     for sock in listening(join.address, listen):  # fail before joining if this node can't listen on its address
@@ -63,7 +71,8 @@ def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
 
 
 def _node_id_at(founder: Identity, address: str) -> str:
-    """Return the founder's id at this address (rule 2). It is the same each time, so that a join can be repeated."""
+    """Return the founder's id at this address, which is a new id if the address has changed. It is the same each time,
+    so that a join can be repeated."""
     if is_same(founder.address, address):
         return founder.node_id
     return uuid.uuid5(uuid.NAMESPACE_OID, f"{founder.node_id} {address}").hex

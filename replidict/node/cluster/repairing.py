@@ -99,8 +99,8 @@ class Repairer:
                     return
                 listener.serve(clock() + RETRY_PAUSE)
         raise RepairRefusedError(
-            f"no leader has agreed to that within {settings.timeout:g} s ({search.reasons()}). A repair needs the "
-            "other voters to be a healthy majority: start this node again once they are, or see `replidict recover "
+            f"no leader has agreed to the repair within {settings.timeout:g} s ({search.reasons()}). A repair needs "
+            "the other voters to be a healthy majority: start this node again once they are, or see `replidict recover "
             "--help` if they can't be"
         )
 
@@ -119,7 +119,7 @@ class _LeaderSearch:
     def __init__(
         self, addresses: set[str], source: Source | None, security: Security, wait: Callable[[Callable[[], bool]], None]
     ) -> None:
-        """`wait` returns when the given condition is true, or the time is up."""
+        """`wait` returns when the given condition is true, or the repair has timed out."""
         self._addresses = addresses
         self._source = source
         self._security = security
@@ -164,7 +164,7 @@ class _LeaderSearch:
         return sorted(self._addresses - {own})
 
     def _ask_one(self, address: str, question: RepairQuestion) -> RepairVerdict:
-        any_name = self._source is not None  # see `discovery`, rule 3
+        any_name = self._source is not None  # `discover=` may find a node under another address than its own
         try:
             with Client(address, security=self._security, timeout=CALL_SECONDS, any_name=any_name) as client:
                 return client.request(RepairRequest, question).verdict
@@ -172,14 +172,16 @@ class _LeaderSearch:
             return RepairVerdict("elsewhere", str(error).removeprefix(f"no connection to {address}: "))
 
     def reasons(self) -> str:
-        """Return what the leader has last said or, without one, what each address has."""
+        """Return the leader's last answer or, if no leader was found, the last answer from each address."""
         addresses = [self._leader] if self._leader else sorted(self._reasons)
         return "; ".join(f"{address}: {self._reasons[address]}" for address in addresses) or "nobody was asked"
 
 
 class _CallbackListener(ProgramListener):
-    """Shows the successor's id to whoever calls the node's address, and refuses everything else. It stands in for the
-    engine of its transport."""
+    """Listens at the node's address during a repair, so that the leader can call back and check the node's new id.
+
+    It completes handshakes and refuses everything else. It also stands in for the engine that a transport needs.
+    """
 
     def __init__(self, node_id: str, address: str, settings: NodeSettings, security: Security) -> None:
         self._poller = make_poller()
@@ -202,7 +204,7 @@ class _CallbackListener(ProgramListener):
 
     @override
     def fresh_as_of(self) -> float:
-        return -inf  # so that no token is taken for revoked
+        return -inf  # otherwise callers would be told that their tokens were revoked
 
     def last_index(self) -> int:
         return 0

@@ -1,4 +1,4 @@
-"""Tells the members of an old cluster to stop, after `replidict recover` has founded a new cluster from it.
+"""Tells the members of an old cluster to stop, after `replidict recover` has created a new cluster from it.
 
 The old cluster had lost its quorum. But if the lost members come back, they could form a majority and continue the old
 cluster. The notifier runs on the founder of the new cluster.
@@ -37,7 +37,7 @@ from replidict.storage import schema
 from replidict.transport.timeouts import Timeouts
 
 POLL_INTERVAL = 0.4  # time between attempts to connect, as a fraction of the election timeout
-BACKOFF = 5.0, 600.0  # initial and maximum backoff after a node was ignored (rule 2), in seconds
+BACKOFF = 5.0, 600.0  # initial and maximum backoff after an unrelated node has answered, in seconds
 REQUEST_INTERVAL = 0.5  # seconds between requests to an old member
 LINES = 5  # the maximum number of log lines per minute, for each address and log level
 TEXT_MAX = 1000  # the maximum length of a member's error message in the log, in characters
@@ -71,11 +71,11 @@ class SupersedeNotifier(HelperThread):
                         open_closed_in_child(lambda: client)
                         self._notify(client, self._old[client.cluster_id])
                     elif client.cluster_id != self._node.store.member.identity.cluster_id:
-                        raise ReplidictError("the node that runs there now is of another cluster")
+                        raise ReplidictError("the node that runs there now belongs to another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
                 pause, _ = BACKOFF  # no node runs at this address, or it did not answer
             except ReplidictError as error:
-                self._log(logging.INFO, f"can't be told that its cluster goes on here: {error}")
+                self._log(logging.INFO, f"can't be told of the recovery: {error}")
                 self._stopping.wait(pause)
                 pause = min(2 * pause, longest)
 

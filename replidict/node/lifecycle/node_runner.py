@@ -135,17 +135,17 @@ class NodeRunner(ThreadRunner, ProgramListener):
         """Open the node in a locked directory, listen for other nodes, and start the threads.
 
         The directory is released when the node stops, or if the node can't be opened. If the directory is empty, the
-        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background. If
+        node creates a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background. If
         the directory is damaged, it is repaired first.
 
         Args:
             directory: The locked directory.
-            settings: The node's address and options, and the founders if the node founds a cluster.
+            settings: The node's address and options, and the founders if the node creates a cluster.
             security: Protects the connections. None for a node without a network.
             join: Adds the node to a running cluster. None if the node should not join one.
             codec: Encodes the values.
             source: The program's `discover=`, if that is a function.
-            repair_source: Takes the place of a `source` that works only once the node is open.
+            repair_source: Used during a repair, if `source` works only once the node is open.
             shared: Whether other processes will attach.
 
         Raises:
@@ -230,7 +230,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
 
     def _check_for_newcomer(self) -> None:
         """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
-        is about to exit, so it lets the newcomer in."""
+        is about to exit, so it doesn't object."""
         if self._node_process is None or self.users():
             self.node.store.file.check_files()
 
@@ -313,7 +313,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
 
     def _check_founders(self, founders: list[str]) -> None:
         """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because the members may have
-        changed since the cluster was founded. But if this node founded its cluster alone, the peers can't be members.
+        changed since the cluster was created. But if this node created its cluster alone, the peers can't be members.
         In that case, this raises `ValueError`."""
         members = self.node.engine.state.members
         if len(founders) == 1 or {members.named(founder) for founder in founders} == members.all:
@@ -472,7 +472,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
 
     @override
     def after_fork(self) -> None:
-        """Release what the child has inherited (rule 2)."""
+        """Release what the child has inherited, without touching the parent's database."""
         super().after_fork()
         self._is_of_parent = True
         self._closing = True
@@ -510,7 +510,7 @@ def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool
 
 
 def _founding_guard(directory: Directory, settings: NodeSettings) -> FoundingGuard | None:
-    """Return what keeps a node with `archive=` from founding an empty cluster beside its archive."""
+    """Return what keeps a node with `archive=` from creating an empty cluster while its archive has data."""
     if settings.archive is None:
         return None
     advice = restore_advice(settings.archive, directory.path, settings.address)
@@ -518,7 +518,7 @@ def _founding_guard(directory: Directory, settings: NodeSettings) -> FoundingGua
 
 
 def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitStack:
-    """Load a node. If its files are damaged, load its successor instead."""
+    """Load a node. If its files are damaged, repair it first."""
     repairer.resume()
     try:
         return load()
@@ -529,11 +529,12 @@ def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitSt
 
 
 def _claim_file(directory: Directory, cleanup: ExitStack) -> None:
-    """Record that this process uses the database. Raises `StorageError` if its parent did when it forked (rule 2)."""
+    """Record that this process uses the database. Raises `StorageError` if the parent had it open at the fork: SQLite
+    would then rely on locks that only the parent holds."""
     if _inode(directory.file) in _files_of_parents:
         raise StorageError(
             f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
-            "allow it to open that again: use share=True in both, or start this process in another way"
+            "allow it to open the same database: use share=True in both, or start this process in another way"
         )
     _files.add(directory.file)
     cleanup.callback(_files.discard, directory.file)
@@ -547,8 +548,8 @@ def _create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner 
     if settings.discover is not None and directory.joining.exists():
         directory.create_database(address, partial(_resume_joining, directory, settings))
         return False
-    has_founded = directory.create_database(address, partial(_found, directory, settings))
-    if has_founded:  # nobody knows of this node yet, so it leaves no files if it can't be opened
+    has_created = directory.create_database(address, partial(_bootstrap, directory, settings))
+    if has_created:  # nobody knows of this node yet, so it leaves no files if it can't be opened
         cleanup.callback(directory.file.unlink)
         cleanup.callback(wal_of(directory.file).unlink, missing_ok=True)
         cleanup.callback(directory.mark.unlink, missing_ok=True)
@@ -572,8 +573,8 @@ def _check_owner(store: Store, path: Path, settings: NodeSettings, security: Sec
         raise another_address(path, stored_address, settings.address, is_alone)
     if member.promises is not None and settings.discover is None:
         raise ValueError(
-            f"{path} is that of a node with discover= that is not a member yet, and other nodes may "
-            "count on its promises: give discover= again, or give this node an empty directory"
+            f"{path} belongs to a node with discover= that is not a member yet, and other nodes may already count on "
+            "it to form a cluster: give discover= again, or give this node an empty directory"
         )
     if member.members.excludes(member.identity):
         raise removed(stored_address)
@@ -635,8 +636,8 @@ def _move(store: Store, path: Path, settings: NodeSettings, security: Security) 
     logger.info("%s: this node has moved here from %s", address, old)
 
 
-_PEERS_MAY_HAVE_FOUNDED = (
-    "Nodes that were already started with peers= may have founded a second cluster without this data: stop them, save "
+_SECOND_CLUSTER_ADVICE = (
+    "Nodes that were already started with peers= may have created a second cluster without this data: stop them, save "
     "what was written there, and empty their directories first"
 )
 
@@ -648,7 +649,7 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
         return ValueError(
             f"{path} belongs to the node {owner}, not to {address}: its dict was created without an address. To keep "
             "its data and make it the first node of a cluster, run the following command. Then open it with that "
-            f"address and without peers=, and start each other node with join={address}. {_PEERS_MAY_HAVE_FOUNDED}. "
+            f"address and without peers=, and start each other node with join={address}. {_SECOND_CLUSTER_ADVICE}. "
             f"The command is: replidict recover {path} --address {address}"
         )
     text = (
@@ -663,11 +664,11 @@ def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueE
 
 
 def founded_alone(path: Path, address: str) -> ValueError:
-    """Return the error for a node that founded its cluster alone and is opened with `peers=`."""
+    """Return the error for a node that created its cluster alone and is opened with `peers=`."""
     return ValueError(
-        f"{path}: {address} founded a cluster alone, and the peers= are not in it, so they would never see what is "
+        f"{path}: {address} created a cluster alone, and the peers= are not in it, so they would never see what is "
         "written here. Giving this node an empty directory would form a cluster with them, but without its data. To "
-        f"keep its data, leave out peers= here, and start each peer with join={address}. {_PEERS_MAY_HAVE_FOUNDED}"
+        f"keep its data, leave out peers= here, and start each peer with join={address}. {_SECOND_CLUSTER_ADVICE}"
     )
 
 
@@ -758,19 +759,21 @@ def _admit(directory: Directory, address: str, listen: str | None, join: Joiner)
 
 
 def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialState:
-    """Continue an interrupted `join=` with `discover=`. The node may have been admitted, so it must never found."""
+    """Continue an interrupted `join=` with `discover=`. The node may have been admitted, so it must not create a
+    cluster."""
     for sock in listening(settings.address, settings.listen):  # fail before the directory belongs to this address
         sock.close()
     return without_cluster(directory.new_identity(), Promises(joining="unknown"))
 
 
-def _found(directory: Directory, settings: NodeSettings) -> InitialState:
+def _bootstrap(directory: Directory, settings: NodeSettings) -> InitialState:
+    """Return the initial state of a node that has an empty directory and no `join=`."""
     if settings.discover is not None:
         return without_cluster(uuid.uuid4().hex, Promises())
     if directory.joining.exists():
         raise ValueError(
-            f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
-            "give join= again, or, to found a cluster instead, an empty directory"
+            f"{directory.path} belongs to a node that was about to join a cluster, and may already have been admitted: "
+            "give join= again. To create a new cluster instead, use an empty directory"
         )
     if len(settings.founders) == 1 and (guard := _founding_guard(directory, settings)) is not None:
         guard.check(directory.path, settings.timeout)

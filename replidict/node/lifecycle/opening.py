@@ -55,7 +55,8 @@ GIVE_WAY_WITHIN = 10.0
 """How long `replidict serve` waits for a node process that is starting or stopping, in seconds."""
 
 PROVISIONAL_WITHIN = 60.0
-"""How long a program waits for a provisional node, which can't give way until it has loaded the dict, in seconds."""
+"""How long a program waits for a node that the `replidict` command has started, in seconds. That node can't hand over
+the directory until it has loaded the dict."""
 
 
 def locked(path: str | os.PathLike[str]) -> Directory:

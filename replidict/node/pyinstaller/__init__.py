@@ -1,4 +1,4 @@
-"""The runtime hook with which an executable that PyInstaller has built can serve as its own node process."""
+"""A runtime hook for PyInstaller. It lets a frozen executable act as the node process of `share=True`."""
 
 from pathlib import Path
 

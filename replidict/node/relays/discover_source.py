@@ -37,7 +37,7 @@ Source = Callable[[], Iterable[str]]
 """Returns the addresses of `discover=`, whose names are not resolved yet."""
 
 Listed = tuple[list[str], str]
-"""Addresses, and why some are missing, or an empty string."""
+"""The addresses that were found, and why some are missing (an empty string if none is)."""
 
 
 class DiscoverError(ReplidictError):
@@ -134,7 +134,7 @@ class RelayedSource(Relay):
 
 
 class StarterSource(RelayedSource):
-    """Asks the program that is starting the node process, because none can attach until a repair has been admitted."""
+    """Asks the program that is starting the node process, because no program can attach during a repair."""
 
     def __init__(self, channel: socket.socket) -> None:
         """`channel` is the socket on which that program waits for the node to open."""

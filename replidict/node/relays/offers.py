@@ -46,8 +46,8 @@ class Offer:
                 pass
 
     def _serve(self) -> bool:
-        """Answer the requests of one connection. Returns whether to connect again, because the node process has given
-        up on an answer that took too long."""
+        """Answer the requests of one connection. Returns whether to connect again, because the node process has closed
+        the connection after a timeout."""
         with unix.call(self._directory) as sock:
             self._sock = sock
             sock.setblocking(True)

@@ -1,4 +1,4 @@
-"""The files of a repair. None of them needs the database, which may be unreadable.
+"""The files that a repair uses. They are separate from the database, which may be unreadable.
 
 `member` says who a node is, and where the other members are. `repair` records how far the latest repair has come. Both
 are synced, and have a checksum. The folder `damaged` keeps what a repair has replaced.
@@ -49,7 +49,7 @@ class MemberFacts(msgspec.Struct, frozen=True):
 
     cluster_id: str
     origin: str
-    """See `DictCopy.origin`. It tells apart two clusters that were founded at the same addresses."""
+    """See `DictCopy.origin`. It tells apart two clusters that were created at the same addresses."""
     node_id: str
     address: str
     peers: list[str]

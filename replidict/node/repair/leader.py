@@ -1,4 +1,5 @@
-"""The leader's side of a repair: it replaces a damaged member by two ordinary changes of the members.
+"""The leader's side of a repair: it removes the damaged member, and adds its *successor*, the same node with a new id
+and no data.
 
 The damaged node repeats its question until it is admitted. Each time, the leader takes the next step if it can.
 
@@ -36,7 +37,8 @@ logger = Logger(__name__)
 
 @dataclass(frozen=True)
 class _Inquiry:
-    """What the leader has begun in order to check rules 2 and 3."""
+    """The leader's checks for one repair: a call back to the node, and heartbeats that confirm a majority without
+    it."""
 
     term: int
     began: float
@@ -74,7 +76,8 @@ class RepairCoordinator:
         if state.log.term_at(state.last_applied) != state.term:
             return RepairVerdict("later", "it has only just been elected")
         name = self._name_of(question.old_id)
-        if why := self._lacks_data(question, name) or self._too_old(question.address, Release(*question.release)):
+        why = self._lacks_data(question, name) or self._too_old(question.address, Release(*question.release))
+        if why:
             return RepairVerdict("elsewhere", why)
         if question.new_id in state.committed_members.node_ids.values():
             return self._admit(question)
@@ -89,7 +92,7 @@ class RepairCoordinator:
         return self._change(AddMember(question.address, question.voter, question.new_id, question.voter_count))
 
     def _name_of(self, node_id: str) -> str | None:
-        """Return the name of the member with this id, even if it was forgotten (rule 4)."""
+        """Return the name of the member with this id, even if it was forgotten."""
         members = self._state.members
         pins = self._state.store.member.pins.node_ids
         known = {name: pins.get(name) for name in sorted(members.all)} | members.identities
@@ -98,7 +101,7 @@ class RepairCoordinator:
     def _lacks_data(self, question: RepairQuestion, name: str | None) -> str | None:
         """Return why this leader's data can't replace that of the damaged node, or None (rule 1)."""
         if question.origin != self._machine.origin.decode():
-            return "it leads a cluster that was founded anew, so this directory may have the only copy of the data"
+            return "it leads a cluster that was created anew, so this directory may have the only copy of the data"
         if not self._has_committed(question.applied, question.applied_term):
             return "it lacks writes that this node had, so this directory may have the only copy of them"
         if name is None and not question.has_moved_files:
@@ -116,7 +119,8 @@ class RepairCoordinator:
         return RepairVerdict("admitted", members=self._engine.members_are())
 
     def _obstacle(self, question: RepairQuestion, name: str | None) -> str | None:
-        """Return what rules 2 and 3 are waiting for, or None. That is an empty string while a call is under way."""
+        """Return why the repair has to wait, or None. The old node must be down, the successor must answer the leader's
+        call, and the others must be a majority. Returns an empty string while that call is in progress."""
         if name is not None and self._is_running(name):
             return "it is still in touch with a node that has this directory's id, so this directory may be a copy"
         inquiry = self._inquiry(question)
@@ -128,11 +132,17 @@ class RepairCoordinator:
         return None if self._is_confirmed(inquiry, name) else "it has no majority without this node"
 
     def _is_running(self, name: str) -> bool:
+        """Whether the member with this name is this node, or is connected to this node or to one of its peers."""
         state = self._state
-        return name == state.address or any(
-            peer.connected if peer.address == name else peer.report is not None and name in peer.report.links
-            for peer in state.peers.values()
-        )
+        if name == state.address:
+            return True
+        for peer in state.peers.values():
+            if peer.address == name:
+                if peer.connected:
+                    return True
+            elif peer.report is not None and name in peer.report.links:
+                return True
+        return False
 
     def _inquiry(self, question: RepairQuestion) -> _Inquiry:
         """Return the recent inquiry for this node, or begin one."""

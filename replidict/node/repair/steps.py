@@ -1,4 +1,5 @@
-"""The steps of a damaged node, from finding the damage until the cluster has admitted its successor.
+"""How a damaged node repairs itself: it gets the leader's approval, moves its files away, and joins again with a new
+id. The node with the new id is its *successor*.
 
 This module has no clock, socket or thread. Its caller sends `Repair.question` to the members, and passes on the
 leader's answers. `node.repair.leader` is the other side.
@@ -10,7 +11,8 @@ Rules:
    of a founder. The note `joining` does the same for earlier releases.
 3. The node asks to be replaced only after its files were moved, so the old node can't run again.
 4. The successor has a new id, because it lacks the votes and entries of the old node. For the same reason, the repair
-   is closed before the successor first runs: if that loses its database, too, its id must not join again.
+   is closed before the successor first runs: if the successor loses its database as well, it must not join again with
+   the same id.
 5. A node is repaired at most once a day. A disk that keeps damaging files must not be trusted with a vote.
 """
 
@@ -80,7 +82,7 @@ class Repair:
             mark = read_mark(directory)
         except OSError as error:
             if not is_unreadable(error):
-                raise RepairRefusedError(f"its mark can't be read: {error}") from error
+                raise RepairRefusedError(f"its high-water mark can't be read: {error}") from error
             mark = None  # as if its checksums were wrong
         applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
         folder = unused_folder(directory, new_id)

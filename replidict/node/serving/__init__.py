@@ -1,1 +1,1 @@
-"""Serves a node's clients: answers their requests, and feeds their copies."""
+"""Serves a node's clients: answers their requests, and keeps their copies of the dict up to date."""

@@ -5,7 +5,7 @@ Rules:
 1. When a process disconnects, its leases end at once. The node can't tell which leases the process was granted: a batch
    of its commands may still be in flight to the leader, or the answer may not have arrived. So the node ends every
    lease that the process has asked for, except those that the process has confirmed as ended.
-2. Only processes of the same user may attach. On Windows, those may that can read the key in the directory.
+2. Only processes of the same user may attach. On Windows, any process that can read the key in the directory may.
 """
 
 from __future__ import annotations
@@ -97,14 +97,15 @@ class _Process(Subscriber):
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
         self.successor: Relay | LocalClients | None = None
-        """What takes over the connection, if the process has made an offer or becomes a client."""
+        """What takes over the connection, if the process offers its codec or `discover=` function, or becomes a
+        client."""
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
         self.session: int | None = None
         """The session of the process's last batch."""
         self.leases: set[int] = set()
-        """The leases that the process may hold (rule 1)."""
+        """The leases that the process may hold. They are ended when it disconnects."""
         self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
 
     @property
@@ -240,60 +241,66 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._on_activity(process)
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
+        """Accept or refuse a process. If it is already using the dict, begin to send it changes."""
         node = self._node
-        identity = self._node.store.member.identity
+        identity = node.store.member.identity
         process.release = release_of(message.level, message.release)
         process.program = printable(message.program)
         process.max_level = message.max_feature_level or LEVEL
+        if (refusal := self._refusal(process, message)) is not None:
+            self._send(process, refusal)
+            return
+        process.pid = process.pid or message.pid
+        process.accepted = True
+        self._note_releases()
+        attached = msg.Attached(
+            cluster_id=identity.cluster_id,
+            node_id=identity.node_id,
+            address=identity.address,
+            settings=None if self._node_process is None else self._node_process.settings,
+            alone=node.is_founder_alone,
+            security=self._security,
+            # Without a network, opening the dict starts no thread, because the program may still fork.
+            wants_codec=self._relay is not None and (identity.address != NO_NETWORK or message.in_use),
+            wants_discover=self._source is not None,
+            level=LEVEL,
+        )
+        self._send(process, attached)
+        if not message.in_use:
+            return
+        process.leases.update(message.leases)
+        process.oldest_state = message.applied
+        process.term_id = message.term_id
+        process.attached = next(self._order)
+        process.leaves = None
+        self._reported = None
+        self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
+        logger.info("%s: process %s attached", node.engine.address, process.pid)
+
+    def _refusal(self, process: _Process, message: msg.Attach) -> msg.AttachRefused | None:
+        """Return the answer to a process that may not attach, or None if it may."""
+        node = self._node
+        identity = node.store.member.identity
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
-            self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
-            return
-        own_ids = "", identity.node_id, node.last_repair.old_id
+            return msg.AttachRefused(f"{self._directory}: {why}", try_again=True)
         if message.version != msg.VERSION:
-            why = (
+            return msg.AttachRefused(
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
-                f"{message.release}, and the two do not understand each other: restart both with the same"
+                f"{message.release}, and the two do not understand each other: restart both with the same release"
             )
-        elif process.release.level < max(node.machine.level, OLDEST.level):
-            why = too_old(process.release)
+        if process.release.level < max(node.machine.level, OLDEST.level):
+            return msg.AttachRefused(too_old(process.release))
+        is_same_node = message.node_id in ("", identity.node_id, node.last_repair.old_id)
         # The cluster id is empty if the process attached before the node became a member.
-        elif message.node_id not in own_ids or message.cluster_id not in ("", identity.cluster_id):
-            why = (
-                f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
-                "more. Open the dict again"
+        is_same_cluster = message.cluster_id in ("", identity.cluster_id)
+        if not (is_same_node and is_same_cluster):
+            return msg.AttachRefused(
+                f"{self._directory} holds another node now than when this process attached, so this process's copy "
+                "of the dict is no longer valid. Open the dict again"
             )
-        elif (other_log := self._other_log(message.applied, message.term_id)) is not None:
-            why = other_log
-        else:
-            process.pid = process.pid or message.pid
-            process.accepted = True
-            self._note_releases()
-            attached = msg.Attached(
-                cluster_id=identity.cluster_id,
-                node_id=identity.node_id,
-                address=identity.address,
-                settings=None if self._node_process is None else self._node_process.settings,
-                alone=node.is_founder_alone,
-                security=self._security,
-                # Without a network, opening the dict starts no thread, because the program may still fork.
-                wants_codec=self._relay is not None and (identity.address != NO_NETWORK or message.in_use),
-                wants_discover=self._source is not None,
-                level=LEVEL,
-            )
-            self._send(process, attached)
-            if not message.in_use:
-                return
-            process.leases.update(message.leases)
-            process.oldest_state = message.applied
-            process.term_id = message.term_id
-            process.attached = next(self._order)
-            process.leaves = None
-            self._reported = None
-            self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
-            logger.info("%s: process %s attached", node.engine.address, process.pid)
-            return
-        self._send(process, msg.AttachRefused(why))
+        other_log = self._other_log(message.applied, message.term_id)
+        return None if other_log is None else msg.AttachRefused(other_log)
 
     @override
     def _on_batch(self, process: _Process, batch: cmd.Batch) -> None:
@@ -347,8 +354,11 @@ class AttachedProcesses(CopyFeed[_Process]):
                 process.connection.close()
 
     def _pass_lines(self) -> None:
-        lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
-        for process in self._processes.values() if lines else ():
+        """Send the node process's log lines to the first attached process whose connection has room."""
+        if self._node_process is None or not self._node_process.lines:
+            return
+        lines = self._node_process.lines
+        for process in self._processes.values():
             while lines and process.attached and not (process.connection.full or process.connection.dead):
                 self._send(process, lines.popleft())
 

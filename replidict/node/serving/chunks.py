@@ -1,4 +1,5 @@
-"""Finds keys and changes, and sends effects, a limited amount at a time, so that no step of the node takes long."""
+"""Splits the search for keys and changes into small chunks, so that serving a partial copy never blocks the node's
+thread for long."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ CHUNK_BYTES = 256 * 1024
 """The size of a message, and the unit in which work is counted."""
 
 EFFECT_BYTES = 256
-"""What each effect counts as, besides its key and values."""
+"""The overhead that is counted for each effect, in bytes, besides its key and values."""
 
 SEARCH_AT_ONCE = 4000
 """How many keys or changes are searched in one go."""
@@ -27,7 +28,7 @@ RANGES_AT_ONCE = 50
 """How many ranges are looked up in one go. For more, the dict is searched in steps."""
 
 Stream = Iterator[fx.Effect | None]
-"""Effects that are made as they are sent. None ends a chunk, because there is more to search."""
+"""Effects that are generated lazily. A None means that enough has been searched for this step."""
 
 
 class Gathering:
@@ -99,10 +100,10 @@ def gather(machine: StateMachine, ranges: Sequence[KeyRange] | None, unfinished:
 
 
 def search_changes(
-    pieces: Iterable[Iterable[KeyChange]], is_wanted: Callable[[Hashable], bool]
+    batches: Iterable[Iterable[KeyChange]], is_wanted: Callable[[Hashable], bool]
 ) -> Iterator[KeyChange | None]:
     """Yield the changes of the wanted keys, and None after each `SEARCH_AT_ONCE` changes."""
-    for count, change in enumerate(chain.from_iterable(pieces), 1):
+    for count, change in enumerate(chain.from_iterable(batches), 1):
         if is_wanted(canonical_key(change.key)):
             yield change
         if not count % SEARCH_AT_ONCE:

@@ -4,7 +4,7 @@ Rules:
 
 1. A lost connection ends no lease, because the process may carry on through another node.
 2. A process that already has a copy is accepted only by the same cluster. The cluster id is not enough to tell, because
-   a cluster that is wiped and founded again has the same one (see `cluster_identity`).
+   a cluster that is wiped and created again has the same one (see `cluster_identity`).
 3. The two sides share no clock, so the node only repeats the process's own timestamps, and adds durations.
 4. While no process is connected, nothing here runs in the node's steps.
 5. A connection that doesn't begin with `Connect` is a process's side connection. It gets answers, and nothing else.
@@ -85,7 +85,7 @@ class _RemoteProcess(Subscriber):
         self.connection = connection
         self.old_secret = connection.old_secret
         self.is_dismissed = False
-        """Whether the process's token has ended (rule 6)."""
+        """Whether the process's token has ended or lost a right. Its messages are then ignored."""
 
     @property
     @override
@@ -95,7 +95,7 @@ class _RemoteProcess(Subscriber):
 
 def cluster_identity(node: RaftNode) -> str:
     """Return a str that differs between any two clusters that have reached `CONNECT_LEVEL`. `restore` and `recover`
-    change its first part, and founding a cluster again changes the second."""
+    change its first part, and wiping the cluster and creating it again changes the second."""
     return f"{node.store.member.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
 
 
@@ -131,8 +131,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         self._token_bytes = 0
         self._check_tokens()
         while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
-            self._dismissed[0][1].connection.close()
-            self._visit(self._dismissed.popleft()[1])
+            _, dismissed = self._dismissed.popleft()
+            dismissed.connection.close()
+            self._visit(dismissed)
         for process in [process for process in self._due.values() if process.connection.dead]:
             self._end_feed(process)
             if self._processes.pop(id(process), None) is None:
@@ -159,7 +160,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        if isinstance(message, msg.Connect) == process.accepted and not isinstance(message, msg.Urgent):
+        is_out_of_order = isinstance(message, msg.Connect) == process.accepted
+        if is_out_of_order and not isinstance(message, msg.Urgent):
             raise WireError("protocol", "a process must introduce itself first, and only once")
         if process.token is not None and not self._permits(process, process.token, message, len(body)):
             return
@@ -193,7 +195,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
     def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
         node = self._node
         if message.version != msg.VERSION:
-            return msg.AttachRefused(f"its release of replidict can't serve release {message.release}: use the same")
+            return msg.AttachRefused(
+                f"its release of replidict can't serve release {message.release}: use the same release on both"
+            )
         if process.release.level < node.machine.level:
             return msg.AttachRefused(too_old(process.release))
         if node.loaded_at is None:
@@ -208,7 +212,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if message.identity not in ("", cluster_identity(node)):
             return msg.AttachRefused(
                 "it belongs to another cluster than the one that this process has its copy from: the cluster was "
-                "restored, recovered, or wiped and founded again. Close this dict, and connect again"
+                "restored, recovered, or wiped and created again. Close this dict, and connect again"
             )
         if (other_log := self._other_log(message.applied, message.term_id)) is not None:
             return msg.AttachRefused(other_log)
@@ -218,20 +222,21 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         return None
 
     def _pong(self, process: _RemoteProcess, echo: float) -> None:
-        """Answer a ping (rule 3). If the connection is full, the queued data shows that this node is alive."""
-        if not process.connection.full:
-            engine = self._node.engine
-            age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
-            state = engine.state
-            time = self._node.cluster_clock.now()
-            if isinstance(effects := process.feed, EffectFeed):
-                if self._reported is None:  # there was no step since the first process came, so there is no status
-                    self._report_status(engine.clock())
-                self._send_status(process)
-                effects.report_progress(state.commit_index)
-                self._send_effects_now(process, effects)
-            leader_age = age if state.is_leader else engine.follower.leader_age
-            self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied, leader_age))
+        """Answer a ping. `echo` is the process's own timestamp, because the two sides share no clock."""
+        if process.connection.full:
+            return  # the queued data shows that this node is alive
+        engine = self._node.engine
+        age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
+        state = engine.state
+        time = self._node.cluster_clock.now()
+        if isinstance(effects := process.feed, EffectFeed):
+            if self._reported is None:  # there was no step since the first process came, so there is no status
+                self._report_status(engine.clock())
+            self._send_status(process)
+            effects.report_progress(state.commit_index)
+            self._send_effects_now(process, effects)
+        leader_age = age if state.is_leader else engine.follower.leader_age
+        self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied, leader_age))
 
     # -- access tokens ------------------------------------------------------------------------------------------------
 
@@ -248,7 +253,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         return True
 
     def _check_tokens(self) -> None:
-        """Attend to the processes whose token has ended or changed (rules 6 and 7)."""
+        """Dismiss the processes whose token has ended or lost a right, and give the others any new rights."""
         tokens = self._node.machine.coordination.tokens
         if self._checked_tokens is tokens.version:
             return
@@ -264,18 +269,19 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 continue
             elif not isinstance(feed, TokenFeed):  # no rights have been used yet
                 process.token = token
-            elif not feed.has_begun:
+            elif not feed.has_begun:  # this node may only be catching up, so just make the process reconnect
                 self._end_feed(process)
                 process.is_dismissed = True
                 process.connection.close()
                 self._visit(process)
-            elif token.generation == known.generation:
+            elif token.generation == known.generation:  # the token has only gained rights
                 process.token = token
                 feed.widen(token)
             else:
                 self._dismiss(process, known.access.narrowed())
 
     def _dismiss(self, process: _RemoteProcess, why: AccessDenied) -> None:
+        """Send a process the outcomes of its last writes and the reason, and close its connection a little later."""
         feed = process.feed
         outcomes, is_complete = feed.last_outcomes() if isinstance(feed, TokenFeed) else ([], False)
         self._end_feed(process)

@@ -1,4 +1,5 @@
-"""Feeds the processes that keep a copy of the dict, and accepts their commands. This module uses no sockets.
+"""Sends changes to the attached and connected processes, and forwards their commands to the leader. This module uses no
+sockets.
 
 Rules:
 
@@ -116,15 +117,15 @@ class CopyFeed(ABC, Generic[Served]):
         self._kind = kind
         self._processes: dict[int, Served] = {}
         self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
-        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id` (rule 3)
+        self._due: dict[int, Served] = {}  # the processes that the next step visits, by `id`
         self._readers = Workers(f"replidict {node.engine.address} {kind} reads", THREADS)
         self._effects = EffectFeeds(node, self._readers)
         self._logs = LogFeeds(node, kind)
         self._status: bytes | None = None  # the last `NodeStatus` message
-        self._route: object = None
-        self._routes = 0
-        self._reported: object = None
-        self._expired = 0
+        self._route: object = None  # the way to the leader, as last reported
+        self._routes = 0  # how often the route has changed
+        self._reported: object = None  # a summary of the last report; None forces a new one
+        self._expired = 0  # the last `NodeStatus.expired`
         self._report_at = 0.0
         cluster.program_sources.append(self._list_programs)
 
@@ -186,7 +187,7 @@ class CopyFeed(ABC, Generic[Served]):
         )
 
     def _verify(self, process: Served, feed: Feed) -> None:
-        """Compare a process's last term with this node's, if the node has got that far (rule 5)."""
+        """Check that a process's copy comes from this cluster's log, once this node has applied as much as it has."""
         machine = self._node.machine
         if (why := self._other_log(process.oldest_state, process.term_id)) is not None:
             self._send(process, msg.AttachRefused(why))
@@ -239,7 +240,8 @@ class CopyFeed(ABC, Generic[Served]):
             self._node.engine.needs_replication = True  # a full step is not needed
 
     def _can_feed(self, process: Served) -> bool:
-        """A process needn't wait until the node's copy is confirmed, because it withholds its own."""
+        """Whether changes may be sent to a process. The node's copy need not be confirmed by a leader yet, because the
+        process makes its own readers wait for that."""
         node = self._node
         if not (node.is_readable or node.is_unconfirmed):
             return False
@@ -253,7 +255,8 @@ class CopyFeed(ABC, Generic[Served]):
         leases = request.leases
         operation: cmd.Operation = cmd.RenewLeases(leases)
         if token is not None:
-            leases = [*{lease: None for lease in paced(leases) if coordination.leases.owner(lease) == token.id}]
+            owned = (lease for lease in paced(leases) if coordination.leases.owner(lease) == token.id)
+            leases = list(dict.fromkeys(owned))
             operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
 
         def answered() -> None:
@@ -281,7 +284,8 @@ class CopyFeed(ABC, Generic[Served]):
         self._request_full_step()
 
     def _reply_with_index(self, process: Served, number: int, index: int | None) -> None:
-        # Any higher index takes an unverified process past its own, so that it has to wait for entries (rule 5).
+        # An unverified copy may come from a lost log. Given its own index, the process would read that copy at once.
+        # Given a higher one, it waits for entries, which it gets only after it is verified.
         is_unsafe = process.term_id is not None and index == process.oldest_state
         self._reply(process, msg.Reply(number, None if is_unsafe else index))
 
@@ -296,7 +300,7 @@ class CopyFeed(ABC, Generic[Served]):
             self._on_activity(process)
 
     def _forward(self, process: Served, command: bytes) -> None:
-        """Check a command (rule 4), and send it to the leader."""
+        """Check that a command is one that a process may send, and forward it to the leader."""
         try:
             decoded = cmd.decode(command)
         except (ValueError, RecursionError) as error:
@@ -320,7 +324,7 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _pass_on(self, process: Served) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
-        if process.term_id is not None:  # rule 5
+        if process.term_id is not None:  # its copy may come from a lost log
             return
         while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process.commands[0])):
             process.commands.popleft()
@@ -344,7 +348,7 @@ class CopyFeed(ABC, Generic[Served]):
     def _feed(self) -> None:
         """Send the node's status, and the newly applied entries or their effects."""
         self._report_status(self._node.engine.clock())
-        if self._node.store.table.due:  # after a crash, the history would begin here
+        if self._node.store.table.due:  # after a crash, the watch history would begin at this revision
             self._report_progress_to_watches()
         work = 0
         for key, process in list(self._due.items()):
@@ -385,7 +389,7 @@ class CopyFeed(ABC, Generic[Served]):
         return msg.encode(replace_in(report, status=status))
 
     def _report_progress_to_watches(self) -> None:
-        """Move the watches on to the present revision, from which this node can continue them after a restart."""
+        """Advance the watches to the current revision, from which this node can continue them after a restart."""
         for process in self._processes.values():
             if isinstance(process.feed, EffectFeed) and process.feed.has_watches:
                 process.feed.report_progress()
@@ -395,7 +399,7 @@ class CopyFeed(ABC, Generic[Served]):
         """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
         seconds."""
         node = self._node
-        engine = self._node.engine
+        engine = node.engine
         route = engine.forwarding.route()
         if route != self._route:
             self._route = route
@@ -407,7 +411,7 @@ class CopyFeed(ABC, Generic[Served]):
         state = engine.state
         full = not engine.state.has_room()
         out_of_memory = node.proposals.out_of_memory
-        unusual = (
+        conditions = (
             engine.forwarding.frees_room,
             node.read_only,
             node.feature_level.waits_for,
@@ -416,18 +420,32 @@ class CopyFeed(ABC, Generic[Served]):
             out_of_memory,
             node.proposals.largest_write,
         )
-        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
+        summary = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, conditions
         expired = node.machine.hidden_by if node.reads.ahead else 0
-        is_news = told != self._reported
-        is_for_all = is_news or now >= self._report_at
+        has_changed = summary != self._reported
+        is_for_all = has_changed or now >= self._report_at
         if not is_for_all and expired in (0, self._expired):
             return
         self._expired = expired
         if is_for_all:
-            self._reported = told
+            self._reported = summary
             self._report_at = now + STATUS_INTERVAL
         if engine.forwarding.alone:
             node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
+        report = self._new_report(now, full, expired, out_of_memory)
+        # Only full copies hide expired keys, and they are always due.
+        full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
+        recipients = self._processes.values() if is_for_all else [*full_copies]
+        self._announce(report, recipients)
+        for process in recipients:
+            # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
+            if process.feed is not None and (has_changed or not process.sends_pings):
+                process.feed.report_progress()
+                self._visit(process)
+
+    def _new_report(self, now: float, disk_full: bool, expired: int, out_of_memory: str | None) -> msg.NodeStatus:
+        node = self._node
+        engine = node.engine
         level = node.feature_level
         too_high = ""
         final = False
@@ -435,20 +453,19 @@ class CopyFeed(ABC, Generic[Served]):
             needed = level.current + 1
             too_high = level.why_not(needed)
             final = level.refusal(needed) is not None
-        number = None if route is None else self._routes
         # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
         time = node.cluster_clock.now()
         status = self._reported_status()
-        report = msg.NodeStatus(
-            route=number,
+        return msg.NodeStatus(
+            route=None if self._route is None else self._routes,
             status=status,
             clock=time,
             at=now,
             fresh_as_of=fresh_as_of,
             too_high=too_high,
             final=final,
-            disk_full=full,
+            disk_full=disk_full,
             expired=expired,
             frees_room=engine.forwarding.frees_room,
             loaded_at=None if node.lacks_data else node.loaded_at or 0,
@@ -458,15 +475,6 @@ class CopyFeed(ABC, Generic[Served]):
             confirmed_at=node.confirmed_at,
             is_new=node.is_new,
         )
-        # Only full copies hide expired keys, and they are always due.
-        full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
-        to = self._processes.values() if is_for_all else [*full_copies]
-        self._announce(report, to)
-        for process in to:
-            # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
-            if process.feed is not None and (is_news or not process.sends_pings):
-                process.feed.report_progress()
-                self._visit(process)
 
     @property
     def queued_writes(self) -> int:
@@ -505,7 +513,7 @@ class CopyFeed(ABC, Generic[Served]):
         except (ReplidictError, ValueError, OSError) as error:
             reply = msg.Reply.failed(request.number, error)
         except Exception:
-            logger.exception("%s: could not do what a process asked", self._node.engine.address)
+            logger.exception("%s: a request of a process has failed with an internal error", self._node.engine.address)
             why = "an internal error of the process that runs the node: see its log"
             reply = msg.Reply.failed(request.number, ReplidictError(why))
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection

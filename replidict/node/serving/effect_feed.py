@@ -1,5 +1,8 @@
 """Sends effects (see `messages.effects`) to the processes that copy only some keys, and answers their queries.
 
+An *update* is a group of effects that describes the node's state at one log index. A *pin* is a single key that a
+process copies besides its prefixes. A `Tap` reads the changes for one prefix, pin or watch from the watch history.
+
 Rules:
 
 1. A write that doesn't concern a process costs nothing for it. Indexes lead from a key, batch, lease or request to the
@@ -51,7 +54,8 @@ from replidict.runtime.threads import Workers
 from replidict.transport.framing import FrameConnection, WireError
 
 TRANSACT_LOCKS_MAX = 64
-"""How many locks of transactions an update lists. One that doesn't hear of its lock only queues a bit later."""
+"""How many locks of transactions an update lists. A transaction whose lock is left out just starts to wait for it a bit
+later."""
 
 RETIMED_MAX = 10_000
 """If a process has not been told of this many new deadlines, it gets all its keys again instead."""
@@ -63,7 +67,8 @@ Named = TypeVar("Named")
 
 
 class EffectFeeds:
-    """The feeds of one node, with the indexes of rule 1. Only the node's thread may use it."""
+    """The feeds of one node, with indexes that find the feeds that a change concerns. Only the node's thread may use
+    it."""
 
     def __init__(self, node: RaftNode, workers: Workers) -> None:
         """`workers` answer the queries that may take long."""
@@ -71,7 +76,7 @@ class EffectFeeds:
         self.workers = workers
         self.feeds: dict[EffectFeed, None] = {}
         self.of_outcome: dict[tuple[int, int] | bytes, EffectFeed] = {}
-        """Who waits for a batch, by its session and sequence number, or for a session, by its nonce."""
+        """The feed that waits for a batch, by its session and sequence number, or for a session, by its nonce."""
         self.of_lease: dict[int, dict[EffectFeed, None]] = {}
         self.of_request: dict[int, dict[EffectFeed, None]] = {}
         self.of_prefix: dict[str, dict[EffectFeed, None]] = {}
@@ -109,9 +114,8 @@ class EffectFeeds:
             elif kind == "series":
                 self.destroyed += data is None
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
-                self._note_transact_locks(
-                    [*(each for each in self.transact_locks if each != name), *[name] * bool(data)]
-                )
+                others = [each for each in self.transact_locks if each != name]
+                self._note_transact_locks([*others, name] if data else others)
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
@@ -175,14 +179,14 @@ class EffectFeed(Feed):
     # -- messages from the process ------------------------------------------------------------------------------------
 
     def subscribe(self, wanted: msg.Subscribe) -> None:
-        """Add to what the process is told."""
+        """Add prefixes, pins, watches, leases and requests to the process's subscription."""
         history = self._node.history
         feeds = self._feeds
         history.follow()
         self._copy(map(unpack_text, wanted.prefixes))
         if self._index < 0 and wanted.resume is not None:
             self._resume = wanted.resume
-        self.cancel([*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)])
+        self.cancel(subscribed_numbers(wanted))
         for number, encoded in wanted.pins:
             key = canonical_key(encoded)
             self._pins[number] = key
@@ -209,7 +213,8 @@ class EffectFeed(Feed):
             _add(self._feeds.of_prefix, prefix, self)
 
     def _start_of(self, watch: msg.Watched) -> int:
-        """Return the revision after which a watch begins (rule 7)."""
+        """Return the revision after which a watch begins. A watch "from now on" skips changes that the history has
+        dropped, unless the process's copy may still have shown the older values."""
         history = self._node.history
         if watch.wanted is not None:  # a revision that this node has not reached may be from another cluster
             return watch.wanted if watch.after < watch.wanted <= history.newest else watch.after
@@ -256,8 +261,9 @@ class EffectFeed(Feed):
                 unpinned.add(self._pins.pop(number))
             self._changed_watches.pop(number, None)
             self._queries.cancel(number)
-        for key in unpinned and unpinned.difference(self._pins.values()):
-            _discard(self._feeds.of_pin, key, self)
+        if unpinned:
+            for key in unpinned.difference(self._pins.values()):  # another pin may have the same key
+                _discard(self._feeds.of_pin, key, self)
 
     @override
     def end(self) -> None:
@@ -358,9 +364,9 @@ class EffectFeed(Feed):
 
     @override
     def send(self) -> int:
-        """Do the next piece of work, and return its size, as for `CHUNK_BYTES`."""
+        """Search and send the next chunks. Returns the amount of work, in the unit of `CHUNK_BYTES`."""
         work = 0
-        if self._gatherings:  # also if the connection is full (rule 3)
+        if self._gatherings:  # even if the connection is full, because an unfinished one keeps a view of the dict
             self._gatherings[0].advance()
             work += chunks.CHUNK_BYTES
             if self._gatherings[0].is_done:
@@ -427,7 +433,8 @@ class EffectFeed(Feed):
     # -- updates ------------------------------------------------------------------------------------------------------
 
     def _begin_update(self) -> Stream:
-        """Collect everything that the update needs from the present state (rule 2)."""
+        """Collect everything that the update needs now, so that it describes one moment, however long it takes to
+        send."""
         self._follow_history()
         changes, is_whole = self._take_changes() if self._has_changes else ([], False)
         replies = [*self._outcomes, *self._queries.take_answers(), self._progress(is_whole)]
@@ -449,14 +456,14 @@ class EffectFeed(Feed):
         return [*streams, self._lease_states(), [*self._standings()]], is_whole
 
     def _follow_history(self) -> None:
-        """Have the taps hear of the latest changes."""
+        """Bring the watch history up to date, which wakes the taps that have new changes."""
         history = self._node.history
         if history.waiters.opened:
             history.follow()
             history.wake()
 
-    def _pieces_of(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
-        """Take the new pieces of the history for these taps. Returns None if some were dropped."""
+    def _take_batches(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
+        """Take the batches of changes that are new for these taps. Returns None if some were dropped."""
         history = self._node.history
         taken = [tap.take() for tap in taps if tap.first is not None]
         firsts = [numbers.start for numbers in taken if numbers is not None]
@@ -466,10 +473,10 @@ class EffectFeed(Feed):
 
     def _keys_of_update(self) -> tuple[list[Stream], bool]:
         """Return what an update says about the copied keys, and whether that replaces the copy."""
-        pieces = self._pieces_of(self._taps.values())
-        if self._needs_whole or pieces != [] or self._new_prefixes:
+        batches = self._take_batches(self._taps.values())
+        if self._needs_whole or batches != [] or self._new_prefixes:
             self._copy_changed_at = self._machine.revision
-        if self._needs_whole or pieces is None:
+        if self._needs_whole or batches is None:
             self._needs_whole = False
             self._new_prefixes = [*self._prefixes]
             self._changed_keys = dict.fromkeys(self._pins.values())
@@ -477,41 +484,52 @@ class EffectFeed(Feed):
             self._changed_requests |= dict.fromkeys(self._requests)
             changes = self._changes_while_away()
         else:
-            changes = self._changes_of_copy(pieces)
+            changes = self._changes_of_copy(batches)
         streams = [] if changes is None else [changes]
         if self._new_prefixes:
             prefixes = outermost(self._new_prefixes)
             self._new_prefixes = []
-            gathering = gather(self._machine, None if "" in prefixes else [*map(KeyRange, prefixes)], self._gatherings)
+            ranges = None if "" in prefixes else [*map(KeyRange, prefixes)]
+            gathering = gather(self._machine, ranges, self._gatherings)
             streams += gathering.wait(), self._rows(gathering.take())
         return streams, changes is None
 
     def _changes_while_away(self) -> Stream | None:
-        """Return what a process needs to keep the copy with which it has come, or None if it can't (rule 6)."""
+        """Return the changes that a reconnected process has missed, or None if it needs all its keys again."""
         resume = self._resume
         self._resume = None
         history = self._node.history
         machine = self._machine
         if resume is None or not history.oldest <= resume.revision <= machine.revision:
             return None
-        named = {*resume.prefixes}
-        kept = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in named)
-        retimed = self._node.deadline_history.since(resume.index)
-        if not 0 < len(kept) == len(named) or retimed is None or (leased := _leased_keys(machine)) is None:
+        resumed = {*resume.prefixes}
+        kept_prefixes = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in resumed)
+        if not kept_prefixes or len(kept_prefixes) != len(resumed):
             return None
-        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in named]
-        items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept))
-        unwritten = [item for item in items if item is not None and item.revision <= resume.revision]
-        deadlines = (replace(each, value=b"") if isinstance(each, fx.Row) else each for each in self._rows(unwritten))
-        pieces = [*map(history.piece, range(history.find(resume.revision), history.end))]
-        return chain(self._changes_of_copy(pieces, resume.revision), deadlines)
+        retimed = self._node.deadline_history.since(resume.index)
+        if retimed is None:
+            return None
+        leased = _leased_keys(machine)
+        if leased is None:
+            return None
+        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in resumed]
 
-    def _changes_of_copy(self, pieces: list[Sequence[KeyChange]], after: int = 0) -> Stream:
-        if not pieces:
+        # A key can get a new deadline without being written. The process already has the values of such keys.
+        items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept_prefixes))
+        unwritten = [item for item in items if item is not None and item.revision <= resume.revision]
+        deadlines = map(_without_value, self._rows(unwritten))
+
+        first_missed = history.find(resume.revision)
+        batches = [history.piece(number) for number in range(first_missed, history.end)]
+        return chain(self._changes_of_copy(batches, resume.revision), deadlines)
+
+    def _changes_of_copy(self, batches: list[Sequence[KeyChange]], after: int = 0) -> Stream:
+        """Yield the changes to copied keys in these batches that are newer than the revision `after`."""
+        if not batches:
             return
         prefixes = self._prefixes
         pins = {*self._pins.values()}
-        for change in search_changes(pieces, lambda key: key in pins or fx.is_under(key, prefixes)):
+        for change in search_changes(batches, lambda key: key in pins or fx.is_under(key, prefixes)):
             if change is None:
                 yield None
             elif change.revision <= after:
@@ -522,8 +540,11 @@ class EffectFeed(Feed):
                 yield from self._rows([Item(change.key, change.value, change.revision, change.position)])
 
     def _rows(self, items: Iterable[Item]) -> Stream:
-        """Describe copied keys. If a key is written before its row is made, the row has the deadline of that write,
-        which the next update brings."""
+        """Yield a row for each item, preceded by the state of its lease if the process doesn't follow that yet.
+
+        Rows are made lazily. If a key was written again in the meantime, its row has the deadline of that later write,
+        whose value comes with the next update.
+        """
         for item in items:
             coordination = self._machine.coordination
             expiring = coordination.leases.expiring.get(item.position)
@@ -536,29 +557,40 @@ class EffectFeed(Feed):
             yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown, None, wall_ms)
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
-        """Return the events of these watches. They share one list of pieces, because each may need all of them."""
+        """Return a stream of events for each watch. `watches` maps a watch's number to whether the watch is new.
+
+        The streams run later, when the history may have moved on. So the batches are collected now, in one list.
+        """
         history = self._node.history
-        taps = [self._watches[number] for number in watches]
-        taken = [(tap.revision, range(0) if tap.first is None else tap.take()) for tap in taps]
-        first = min((numbers.start for _, numbers in taken if numbers), default=history.end)
-        pieces = [(history.piece(at), history.index_of(at)) for at in range(first, history.end)]
+        taken = []
+        for number in watches:
+            tap = self._watches[number]
+            after = tap.revision  # `take` advances it
+            batch_numbers = range(0) if tap.first is None else tap.take()  # None if changes were dropped
+            taken.append((number, tap, after, batch_numbers))
+        first = min((numbers.start for *_, numbers in taken if numbers), default=history.end)
+        batches = [(history.piece(at), history.index_of(at)) for at in range(first, history.end)]
         oldest = history.oldest
 
-        def events(number: int, tap: Tap, after: int, numbers: range | None) -> Stream:
-            if numbers is None or watches[number]:
-                yield fx.Watching(number, oldest if numbers is None else None)
-            own = [pieces[at - first] for at in numbers or ()]
-            for _, index in own:
+        def events(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
+            if batch_numbers is None:
+                yield fx.Watching(number, oldest)
+                return
+            if watches[number]:
+                yield fx.Watching(number, None)
+            own_batches = [batches[at - first] for at in batch_numbers]
+            for _, index in own_batches:
                 while index is not None and index.sort_next_block():
                     yield None
             candidates = (
-                piece if index is None else map(piece.__getitem__, index.offsets(tap.interest)) for piece, index in own
+                batch if index is None else map(batch.__getitem__, index.offsets(tap.interest))
+                for batch, index in own_batches
             )
-            for each in search_changes(candidates, self._readable(tap.interest.covers)):
-                if each is None or each.revision > after:
-                    yield _event(each, number)
+            for change in search_changes(candidates, self._readable(tap.interest.covers)):
+                if change is None or change.revision > after:
+                    yield _event(change, number)
 
-        return [events(number, tap, *each) for number, tap, each in zip(watches, taps, taken, strict=True)]
+        return [events(*each) for each in taken]
 
     def _lease_states(self) -> list[fx.LeaseState]:
         leases = self._changed_leases
@@ -590,6 +622,7 @@ class EffectFeed(Feed):
             yield standing
 
     def _progress(self, is_whole: bool) -> fx.Progress:
+        """Return the effect that ends an update. It has the dict's settings only if they have changed."""
         machine = self._machine
         feeds = self._feeds
         coordination = machine.coordination
@@ -636,6 +669,15 @@ class EffectFeed(Feed):
 
     def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
         return standing_in(self._machine, request, lock_name)
+
+
+def subscribed_numbers(wanted: msg.Subscribe) -> list[int]:
+    """Return the numbers of the pins and watches in a subscription."""
+    return [number for number, _ in wanted.pins] + [watch.number for watch in wanted.watches]
+
+
+def _without_value(effect: fx.Effect | None) -> fx.Effect | None:
+    return replace(effect, value=b"") if isinstance(effect, fx.Row) else effect
 
 
 def _leased_keys(machine: StateMachine) -> list[Hashable] | None:

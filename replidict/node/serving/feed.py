@@ -1,4 +1,4 @@
-"""`Feed`: what the node needs from either way of keeping a process's copy up to date."""
+"""`Feed`: keeps one process's copy of the dict up to date. It is the base class of `LogFeed` and `EffectFeed`."""
 
 from __future__ import annotations
 

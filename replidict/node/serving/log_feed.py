@@ -32,7 +32,7 @@ CHUNK_BYTES = 256 * 1024
 CATCH_UP = 4
 
 ROW_BYTES = 256
-"""What each row counts as, besides its key and value."""
+"""The overhead that is counted for each row, in bytes, besides its key and value."""
 
 MAP_32 = b"\xdf"
 """How MessagePack begins a map. Its length follows in four bytes, and then its keys and values."""
@@ -45,7 +45,7 @@ class LogFeeds:
         self.node = node
         self._kind = kind
         self.may_copy_state = True
-        """False once this step has copied the state (rule 2)."""
+        """False once this step has copied the state. A second copy would hold up writes."""
         self.catching_up: dict[LogFeed, int] = {}
         """The feeds whose processes have not applied the state that they were sent, each with that state's index."""
         self._entries = 0, 0, b""  # the last `Entries` message: first index, last index, body
@@ -65,7 +65,8 @@ class LogFeeds:
         self.may_copy_state = True
         store = self.node.store
         excess = store.log.bytes - LOG_RETAIN_BYTES
-        if wanted := [feed.sent for feed in self.catching_up if excess <= CATCH_UP * feed.state_bytes]:
+        wanted = [feed.sent for feed in self.catching_up if excess <= CATCH_UP * feed.state_bytes]
+        if wanted:
             store.wanted_after[self._kind] = min(wanted)
         else:
             store.wanted_after.pop(self._kind, None)
@@ -104,7 +105,7 @@ class LogFeed(Feed):
 
     @override
     def send(self) -> int:
-        """The log uses none of the step's budget, because it is encoded once for all processes."""
+        """Send the new entries. They use none of the step's budget, because they are encoded once for all processes."""
         catching_up = self._feeds.catching_up
         if self._send_entries() and self in catching_up and self._applied >= catching_up[self]:
             del catching_up[self]
@@ -169,17 +170,18 @@ class LogFeed(Feed):
             if isinstance(key, str):  # as `item.key` does, without a call for each row
                 key = encode_text(key)
             rows.append((item.position, key, value, item.revision))
-            if (size := size + ROW_BYTES + len(key) + len(value)) >= CHUNK_BYTES:
+            size += ROW_BYTES + len(key) + len(value)
+            if size >= CHUNK_BYTES:
                 break
         self.state_bytes += size
         return rows
 
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
-        """Send the header with these rows. Each ttl has one, so they are encoded a chunk at a time."""
+        """Send the header with the system rows. There is a row for each ttl, so they are encoded a chunk at a time."""
         encoded = bytearray()
         count = 0
         for number, part in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
-            if number == 1:  # a process keeps waiting once it has a header, and the complete one replaces this one
+            if number == 1:  # this will take long, so send a preliminary header that keeps the process waiting
                 self._connection.send(msg.encode(header))
             if number:
                 self.state_bytes += CHUNK_BYTES

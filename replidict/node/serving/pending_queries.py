@@ -1,4 +1,4 @@
-"""The queries of one process, from their arrival until an update takes their answers (see `effect_feed`).
+"""Answers the *queries* of one process: its reads of keys that it doesn't copy. `effect_feed` sends the answers.
 
 Rules:
 
@@ -104,7 +104,7 @@ class PendingQueries:
         return answer if answer.error is None else None
 
     def _is_current(self) -> bool:
-        """Whether a linearizable read needs no word from the other members."""
+        """Whether a linearizable read can be answered without asking the other members."""
         node = self._node
         return node.failure is None and node.read_only is None and is_current(node)
 
@@ -119,7 +119,7 @@ class PendingQueries:
             self.pages = None
 
     def end(self) -> None:
-        """Give up all queries, because the process has gone."""
+        """Cancel all queries, because the process has gone."""
         self._has_ended = True
         for number in [*self._reads, *self._scans]:
             self.cancel(number)
@@ -139,12 +139,13 @@ class PendingQueries:
         return taken
 
     def _ready(self) -> list[int]:
-        """Return the numbers of the answers that may be sent (rule 2)."""
+        """Return the numbers of the answers whose log index is applied. Without a leader, no answer waits for that."""
         applied = self._machine.applied_index
         waits = self._node.engine.state.leader is not None
         return [number for number, (index, _) in self.answers.items() if index <= applied or not waits]
 
     def _queue(self, number: int, query: Query) -> None:
+        """Check a query, and queue it for the next update or as a scan."""
         try:
             self._check(query)
         except (ValueError, ReplidictError) as error:
@@ -175,7 +176,8 @@ class PendingQueries:
         return bool(self._scans) and self._scanning is None and not self._is_working and not self._gatherings
 
     def begin_scan(self) -> None:
-        """Begin the oldest scan."""
+        """Begin the oldest scan. A full listing is gathered over several steps. Any other scan is answered at once if
+        the dict is small, and otherwise by a worker thread."""
         machine = self._machine
         number = next(iter(self._scans))
         self._scanning = number
@@ -203,7 +205,8 @@ class PendingQueries:
     def _on_scanned(self, answer: fx.Answer) -> None:
         self._is_working = False
         if answer.number == self._scanning:
-            index = self._machine.applied_index + bool(self._machine.hidden)  # rule 2
+            # If expired keys are hidden, the answer waits for the next entry, which removes them.
+            index = self._machine.applied_index + bool(self._machine.hidden)
             self.pages = self._paged(replace(answer, rows=[]), answer.rows, index)
         if not self._has_ended:
             self._wake()

@@ -1,4 +1,4 @@
-"""Declares what each request of a client touches, and how large a token's holder may make it.
+"""Checks the requests of clients with an access token: which keys, queues or locks each one uses, and its size.
 
 Rules:
 
@@ -90,7 +90,7 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     msg.TransferRequest: _only_trusted("transfer leadership"),
     msg.JoinRequest: _only_trusted("join the cluster"),
     msg.RepairRequest: _only_trusted("replace a damaged member"),
-    msg.DiscoverRequest: _only_trusted("found or join a cluster"),
+    msg.DiscoverRequest: _only_trusted("create or join a cluster"),
     msg.SupersedeRequest: _only_trusted("replace the cluster"),
     msg.BackupRequest: _only_trusted("back up"),
     msg.CreateTokenRequest: _only_trusted("create tokens"),
@@ -98,12 +98,12 @@ TOUCHES: dict[type, Callable[[Any], Iterable[Touch]]] = {
     msg.ListProgramsRequest: _only_trusted("list the programs"),
     msg.RevokeTokenRequest: _only_trusted("revoke tokens"),
 }
-"""What each request names."""
+"""For each type of request, a function that returns what the token must have access to."""
 
 
 def check_request(access: Access, request: msg.Request, options: Options) -> None:
     """Raise `AccessDenied` if a token may not make this request, `EncodingError` if a key or value is invalid or too
-    large, and `ValueError` if the entries are."""
+    large, and `ValueError` if the entries are too large together."""
     _check_fields(request, options)
     declared = TOUCHES.get(type(request), _only_trusted(f"use the request {type(request).__name__}"))
     try:

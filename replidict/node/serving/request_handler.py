@@ -104,9 +104,9 @@ def changes_for(
     key = None if request.key is None else frozenset((canonical_key(request.key),))
     if key is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
-    told = history.newest if request.after is None else request.after
-    after = told
-    cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), told)
+    sent_revision = history.newest if request.after is None else request.after
+    after = sent_revision
+    cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), sent_revision)
     reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
 
     def on_ahead() -> None:
@@ -117,7 +117,7 @@ def changes_for(
     if after > node.machine.revision:  # this node may just be lagging behind
         confirming = confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
     try:
-        yield EventsAnswer(request.id, told, True, [], warning)
+        yield EventsAnswer(request.id, sent_revision, True, [], warning)
         check_at = clock() + CHECK_INTERVAL
         while node.failure is None and waits():
             if reached:
@@ -125,15 +125,15 @@ def changes_for(
             if (found := cursor.read()) is not None:
                 yield from _parts(request.id, found, plain)
                 cursor.passed(found)
-                told = found.revision
+                sent_revision = found.revision
                 continue
             with suppress(Empty):
                 woken.get(timeout=max(check_at - clock(), 0.0))
             if clock() >= check_at:
                 check_at = clock() + CHECK_INTERVAL
-                if cursor.read() is None and cursor.revision > told:
-                    told = cursor.revision
-                    yield EventsAnswer(request.id, told, True, [])
+                if cursor.read() is None and cursor.revision > sent_revision:
+                    sent_revision = cursor.revision
+                    yield EventsAnswer(request.id, sent_revision, True, [])
     finally:
         cursor.close()
         if confirming is not None:
@@ -141,19 +141,20 @@ def changes_for(
 
 
 def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
-    some: list[EncodedEvent] = []
+    """Split changes into answers of about `PART_BYTES`. `number` is the request's id."""
+    events: list[EncodedEvent] = []
     size = 0
     for change in found.changes:
         key = change.key
         event = EncodedEvent(change.kind, key, plain(key, change.value), plain(key, change.previous))
         length = len(key) + len(event.value or b"") + len(event.previous or b"")
-        if some and size + length > PART_BYTES:
-            yield EventsAnswer(number, found.revision, False, some)
-            some = []
+        if events and size + length > PART_BYTES:
+            yield EventsAnswer(number, found.revision, False, events)
+            events = []
             size = 0
-        some.append(event)
+        events.append(event)
         size += length
-    yield EventsAnswer(number, found.revision, True, some)
+    yield EventsAnswer(number, found.revision, True, events)
 
 
 # -- request handler --------------------------------------------------------------------------------------------------
@@ -189,7 +190,7 @@ TOKEN_POOLS: dict[msg.Pool, int] = {"waits": 8, "changes": 1, "looks": 2, "lists
 """The same for the requests of one token."""
 
 FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 KEYS_BYTES = 64 * 1024
 
 CONVERTED_MAX = 256 * 1024
@@ -339,6 +340,7 @@ class RequestHandler(RequestListener):
         return {name: Workers(f"replidict {self._node.engine.address} {name}", most) for name, most in sizes.items()}
 
     def _pools_of(self, token: TokenInUse | None) -> dict[msg.Pool, Workers]:
+        """Return the thread pools for a client. Creating those of a new token also drops those of idle tokens."""
         if token is not None and token.id not in self._token_pools:
             used = {
                 token_id: pools
@@ -375,7 +377,7 @@ class RequestHandler(RequestListener):
 
     def _too_late(self, request: Request) -> msg.FailedAnswer:
         kind = NotCommitted if isinstance(request, msg.WriteRequest) else ReadTimeout
-        why = f"{self._node.engine.address} was too busy to begin within {request.timeout:g} s"
+        why = f"{self._node.engine.address} was too busy to begin the request within {request.timeout:g} s"
         return _failed(request, kind(why))
 
     def _put(self, request: Request, call: _Call) -> bool:
@@ -413,7 +415,7 @@ class RequestHandler(RequestListener):
                     self._node.call_and_wait(partial(self._node.log_refusal, call.token.access.name, str(error)))
             self._send(call.client, _failed(request, error))
         except Exception:
-            logger.exception("%s: could not do what a client asked", self._node.engine.address)
+            logger.exception("%s: a request of a client has failed with an internal error", self._node.engine.address)
             self._send(call.client, _failed(request, ReplidictError("an internal error of this node: see its log")))
 
     def _send(self, client: int, answer: Answer) -> bool:
@@ -522,7 +524,8 @@ class RequestHandler(RequestListener):
         return changes_for(request, self._node, waits, self._plain, only, call.warning(request.prefix or ""))
 
     def _may_read_now(self, token_id: str, key: Hashable) -> bool:
-        """A token may get more rights during a watch."""
+        """Whether a token may read a key. This is looked up each time, because a token can gain rights during a
+        watch."""
         return (access := self.access_of(token_id)) is not None and access.may_read(key)
 
     def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
@@ -545,6 +548,7 @@ class RequestHandler(RequestListener):
             return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
     def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
+        """Raise an error if an import would overwrite a job or a stream's entry with a different value."""
         run(self._node, Waiter.read_barrier, call.left)
         for entry in msg.decode_entries(request.entries):
             key = decode_key(entry.key)
@@ -556,6 +560,7 @@ class RequestHandler(RequestListener):
                 )
 
     def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
+        """Store imported entries in one write, which is a transaction if any of them has a ttl or is a job."""
         entries = msg.decode_entries(request.entries)
         values = self._values(call)
         pairs = [(decode_key(entry.key), values.decode(entry.value or b"")) for entry in entries]
@@ -592,10 +597,12 @@ class RequestHandler(RequestListener):
     def _entries(self, request: msg.ListEntriesRequest, call: _Call) -> Iterator[Answer]:
         found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request, call))
         entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
-        for part in in_parts(entries, size_of, PIECE_BYTES):
+        for part in in_parts(entries, size_of, CHUNK_BYTES):
             yield msg.EntriesAnswer(request.id, part)
 
     def _export(self, request: msg.ExportRequest, call: _Call) -> Iterator[Answer]:
+        """Yield the entries under a prefix as of one moment, with their ttls and jobs, and the fraction that is
+        done."""
         run(self._node, Waiter.read_barrier, call.left)
         machine = self._node.machine
         # Copy the keys, deadlines and jobs together, in the node's thread, so that no command is applied in between.
@@ -623,8 +630,9 @@ class RequestHandler(RequestListener):
                     wall_ms = leases.wall_deadline(item.position)
                     yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job, wall_ms)
 
-        for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
-            yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))
+        for part in in_parts(entries(), lambda each: size_of(each[1]), CHUNK_BYTES):
+            examined, _ = part[-1]
+            yield msg.EntriesAnswer(request.id, [entry for _, entry in part], examined / len(pairs))
 
     # -- locks and queues ----------------------------------------------------------------------------------------------
 
@@ -652,7 +660,7 @@ class RequestHandler(RequestListener):
             msg.EncodedEntry(item.key, self._plain(item.key, item.value), None, details_of(job, now))
             for job, item in jobs_of(self._node, request.prefix, request.state)
         )
-        for part in in_parts(entries, size_of, PIECE_BYTES):
+        for part in in_parts(entries, size_of, CHUNK_BYTES):
             yield msg.EntriesAnswer(request.id, part)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
@@ -719,8 +727,8 @@ class RequestHandler(RequestListener):
         try:
             total = self._backups.write(file, file, look_up).size
             with file.open("rb") as opened:
-                while piece := opened.read(PIECE_BYTES):
-                    yield msg.PieceAnswer(request.id, total, piece)
+                while chunk := opened.read(CHUNK_BYTES):
+                    yield msg.PieceAnswer(request.id, total, chunk)
         except OSError as error:
             raise not_made(file, error) from error
         finally:

@@ -41,7 +41,7 @@ from replidict.messages import copy_messages as msg
 from replidict.messages import effects as fx
 from replidict.messages.queries import Find, Query, pack_text, unpack_text
 from replidict.node.serving.chunks import EFFECT_BYTES, Stream
-from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds
+from replidict.node.serving.effect_feed import EffectFeed, EffectFeeds, subscribed_numbers
 from replidict.node.serving.pending_queries import PendingQueries
 from replidict.node.serving.token_holders import IDS_MAX, QUERY_PARTS, is_value
 from replidict.options import Options
@@ -58,7 +58,7 @@ BATCHES_MAX = 64
 """How many batches of one process may wait for their outcome, or have an outcome that it has not read."""
 
 ITEM_BYTES = 2048
-"""What a watch, pin or query counts as."""
+"""How many bytes of the allowance a watch, pin or query uses, besides its key."""
 
 DECODED = 16
 """How many times larger a query may be in memory than in its message."""
@@ -76,7 +76,7 @@ SEARCH_BURST = 2.0
 
 
 class Allowance:
-    """How many bytes the processes of one token make a node hold (rule 4)."""
+    """The memory and processor time that the processes of one token use on a node."""
 
     def __init__(self) -> None:
         self.used = 0
@@ -114,17 +114,20 @@ class TokenQueries(PendingQueries):
 
     @override
     def _answer_to(self, query: Query) -> fx.Answer:
-        if not (isinstance(query, Find) and query.expected is not None and query.expected.ranges):
+        """Answer a query. The time spent on checking a transaction's ranges is limited for each token."""
+        has_ranges = isinstance(query, Find) and query.expected is not None and query.expected.ranges
+        if not has_ranges:
             return answer_for(self.access, self._node, query)
         allowance = self.allowance
         began = self._node.engine.clock()
         if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
             raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
-        spent = thread_time()
+        cpu_before = thread_time()
         try:
             return answer_for(self.access, self._node, query)
         finally:
-            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + (thread_time() - spent) / SEARCH_SHARE
+            spent = thread_time() - cpu_before
+            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + spent / SEARCH_SHARE
 
 
 class TokenFeed(EffectFeed):
@@ -148,7 +151,7 @@ class TokenFeed(EffectFeed):
         self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
         self._has_subscribed = False
         self._wanted: tuple[str, ...] = ()  # the prefixes that the process would copy if it could read them
-        self._new_ids = 0  # since the last update (rule 6)
+        self._new_ids = 0  # how many lease and request ids the process has added since the last update
         self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
         self._next_alias = count(-1, -1).__next__
         self._queries.allowance = allowance
@@ -189,13 +192,14 @@ class TokenFeed(EffectFeed):
         self._allowance.used -= size
         return size
 
-    def _ask_for(self, name: Hashable, size: int) -> None:
+    def _reserve(self, name: Hashable, size: int) -> None:
+        """Like `_charge`, but raise `WireError` if the allowance would be exceeded."""
         if self._allowance.used + size > ALLOWANCE_BYTES:
             raise self._too_much(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
         self._charge(name, size)
 
     def _count_ids(self, more: int) -> None:
-        """Enforce rule 6."""
+        """Limit the ids that a process adds between two updates, because it could choose ids whose hashes collide."""
         self._new_ids += more
         if self._new_ids > IDS_MAX:
             raise self._too_much("a process asks for leases, locks or jobs without waiting for the answers")
@@ -207,7 +211,8 @@ class TokenFeed(EffectFeed):
 
     @override
     def _has_room(self) -> bool:
-        """Enforce rule 5."""
+        """Whether more may be queued. Nothing may while too many of the token's connections are full. Those that have
+        been full for too long are then closed."""
         if self._connection.full or self._connection.dead:
             return False
         backlogs = self._allowance.backlogs
@@ -229,14 +234,15 @@ class TokenFeed(EffectFeed):
     @property
     @override
     def waits_for_entries(self) -> bool:
-        """Nothing calls `wake` when another connection of the token has room again."""
+        """Also True while the token's other connections are full, because nothing calls `wake` when they drain."""
         return super().waits_for_entries or len(self._allowance.backlogs) >= BACKLOGS_MAX
 
     # -- messages from the process ------------------------------------------------------------------------------------
 
     @override
     def subscribe(self, wanted: msg.Subscribe) -> None:
-        numbers = [*(number for number, _ in wanted.pins), *(each.number for each in wanted.watches)]
+        """Check a subscription against the token's limits, charge it, and drop what the token may not read."""
+        numbers = subscribed_numbers(wanted)
         if len({*numbers}) < len(numbers):
             raise ValueError("two watches or pins have the same number")
         if self._has_subscribed:
@@ -248,7 +254,7 @@ class TokenFeed(EffectFeed):
         if len(self._watches) + len(self._pins) + len(numbers) + len(wanted.prefixes) > WATCHES_MAX:
             raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
         followed = len(wanted.leases) + len(wanted.requests)
-        self._ask_for("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
+        self._reserve("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
         sizes = {number: len(key) for number, key in wanted.pins}
         sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
         if max(chain(sizes.values(), map(len, wanted.prefixes)), default=0) > self._options.max_key_bytes:
@@ -257,11 +263,11 @@ class TokenFeed(EffectFeed):
         if not self._has_subscribed:
             self._wanted = (*map(unpack_text, wanted.prefixes),)
             prefixes = self._access.visible(*self._wanted)
-            self._ask_for("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._wanted, *prefixes}))
+            self._reserve("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._wanted, *prefixes}))
         if wanted.resume is not None:
-            self._ask_for("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(wanted.resume.prefixes)))
+            self._reserve("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(wanted.resume.prefixes)))
         charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
-        self._ask_for("subscribing", sum(charges.values()))
+        self._reserve("subscribing", sum(charges.values()))  # only checks that all of them would fit
         self._refund("subscribing")
 
         def may_read(key: bytes) -> bool:
@@ -270,15 +276,16 @@ class TokenFeed(EffectFeed):
         pins = [(number, key) for number, key in paced(wanted.pins) if may_read(key)]
         watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.key)]
         self._has_subscribed = True
-        super().subscribe(replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches))
-        for number in (*(number for number, _ in pins), *(each.number for each in watches)):
+        permitted = replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches)
+        super().subscribe(permitted)
+        for number in subscribed_numbers(permitted):
             self._charge(number, charges[number])
 
     @override
     def ask(self, message: msg.AskQuery) -> None:
         if message.number in self._charges:
             raise ValueError("the number of a query is already in use")
-        self._ask_for(message.number, ITEM_BYTES + DECODED * len(message.query))
+        self._reserve(message.number, ITEM_BYTES + DECODED * len(message.query))
         super().ask(message)
 
     @override
@@ -297,6 +304,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
+        """Check a command, and encode it anew, so that no bytes from an untrusted process reach the log as they are."""
         if len(self._sent) + len(self._outcomes) >= BATCHES_MAX:
             raise self._too_much("a process sends writes without waiting for the answers")
         name: tuple[int, int] | bytes
@@ -318,7 +326,7 @@ class TokenFeed(EffectFeed):
             operations = [*map(self._screened, paced(command.operations))]
             kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
             command = kind(*name, command.acknowledged, operations)
-        self._ask_for(name, ITEM_BYTES + len(encoded))
+        self._reserve(name, ITEM_BYTES + len(encoded))
         return super().accept(command, cmd.encode(command))
 
     def _is_awaited_by_other(self, nonce: bytes) -> bool:
@@ -326,13 +334,11 @@ class TokenFeed(EffectFeed):
         return not isinstance(feed, TokenFeed) or feed._token.id != self._token.id
 
     def _owns_session(self, batch: cmd.Batch) -> bool:
-        """Check a batch's session (rule 2). If this node is behind, the process sends the batch again after its first
-        update."""
+        """Whether a batch's session belongs to this token. If this node is behind, the process sends the batch again
+        after its first update."""
         machine = self._machine
-        if (
-            batch.session in machine.sessions
-            and machine.coordination.tokens.owners.get(batch.session) == self._token.id
-        ):
+        owner = machine.coordination.tokens.owners.get(batch.session)
+        if batch.session in machine.sessions and owner == self._token.id:
             return True
         if batch.session <= machine.applied_index:
             self._outcomes.append(fx.BatchOutcome(batch.session, batch.sequence, Refusal.NO_SESSION.name))
@@ -340,6 +346,7 @@ class TokenFeed(EffectFeed):
         return False
 
     def _screened(self, operation: cmd.Operation) -> cmd.Operation:
+        """Return the operation, or a `RefusedWrite` in its place if it has an invalid key or value."""
         try:
             check_encoded(operation, self._options)
         except EncodingError as error:
@@ -352,7 +359,8 @@ class TokenFeed(EffectFeed):
     def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
         super().on_outcome(name, outcome)
         results = outcome.results if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list) else []
-        self._charge("next", result_bytes(results) + (0 if name in self._sent else self._refund(name)))
+        command_bytes = 0 if name in self._sent else self._refund(name)
+        self._charge("next", result_bytes(results) + command_bytes)  # until the next update has been sent
         for result in results:
             if type(result) is str and result.startswith(AccessDenied.__name__):
                 self._node.log_refusal(self._access.name, result.partition(": ")[2])
@@ -364,6 +372,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def _begin_update(self) -> Stream:
+        """Begin an update. What it answers stays charged to the allowance until it has been sent."""
         answered = self._queries.due()
         self._new_ids = 0
         if self._access != self._token.access:

@@ -1,4 +1,4 @@
-"""What a node accepts from the holder of an access token: the messages of a connected process, and values."""
+"""Checks the messages and values of connected processes that use an access token, and so are not trusted."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """The program's side of `share=True`: finds or starts the node process, and attaches to it.
 
-One program's side of a dict that several processes on the same machine share.
-
 The node process inherits the resource limits and the control group of the program that started it, so a service manager
 stops both together. On Windows, and if a frozen or embedded Python has no interpreter to start, the first program runs
 the node itself, and another one takes over when it exits. A child that was forked from such a program can't take over.
@@ -156,6 +154,7 @@ class AttachedRunner(RemoteRunner):
         return self.copy.link
 
     def _connect(self) -> None:
+        """Connect to the node process, starting it if necessary, and retry until it accepts this program."""
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
         has_asked_to_leave = False
@@ -171,7 +170,8 @@ class AttachedRunner(RemoteRunner):
             if sock is not None:
                 with ignoring(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
                     body = unix.ask(sock, hello, max(deadline - clock(), GRACE))
-                    if body and not self._replace_provisional(sock, reply := msg.decode_from_node(body)):
+                    reply = msg.decode_from_node(body) if body else None
+                    if reply is not None and not self._replace_provisional(sock, reply):
                         if not has_asked_to_leave and self._has_other_peers(reply):
                             has_asked_to_leave = True
                             with sock:
@@ -184,13 +184,15 @@ class AttachedRunner(RemoteRunner):
                         self._unused = None
                 sock.close()
             if self._starting is None and clock() >= deadline:
-                raise refusal or (self.copy.copy_timeout(self._timeout) if first_start else self._attach_timeout())
+                if refusal is not None:
+                    raise refusal
+                raise self.copy.copy_timeout(self._timeout) if first_start else self._attach_timeout()
             if sock is not None:
                 time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
 
     def _replace_provisional(self, sock: socket.socket, reply: msg.FromNode) -> bool:
-        """Have the node give way if it is provisional and this program has better settings (rule 4). Returns whether
-        that is the case."""
+        """If the `replidict` command has started the node, replace it by one with this program's settings. Returns
+        whether the caller must connect again."""
         running = reply.settings if isinstance(reply, msg.Attached) else None
         if running is None or not running.provisional or self._settings is None or self._settings.provisional:
             return False
@@ -200,8 +202,11 @@ class AttachedRunner(RemoteRunner):
         return True
 
     def _has_other_peers(self, reply: msg.FromNode) -> bool:
-        """Whether this program's `peers=` or `join=` may correct that of the node process. That process outlives a
-        killed program for a moment, and is then asked to leave. It stays if another program is using it."""
+        """Whether this program's `peers=` or `join=` differs from the node's, and so may be a correction.
+
+        The node process outlives a killed program for a moment, so the caller then asks it to exit. It keeps running
+        if another program is using it.
+        """
         running = reply.settings if isinstance(reply, msg.Attached) else None
         wanted = self._settings
         if running is None or wanted is None or (len(wanted.founders) == 1 and wanted.join is None):
@@ -236,50 +241,65 @@ class AttachedRunner(RemoteRunner):
         assert isinstance(reply, msg.Attached)
         wanted = self._settings
         if wanted is not None and not wanted.provisional:
-            if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
-                if wanted.discover is not None and reply.address != NO_NETWORK:
-                    raise ValueError(
-                        f"{self.path}: the node of this shared dict is running at {reply.address}, not at "
-                        f"{wanted.address}. To move it, stop all programs that share the dict, then start them"
-                    )
-                raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
-            if reply.alone:
-                if len(wanted.founders) > 1:
-                    raise founded_alone(self.path, reply.address)
-                _, join = joining(wanted)
-                if join is not None:
-                    join.check_joined(self.path, {reply.cluster_id}, [reply.address])
-            options = wanted.options if reply.settings is None else reply.settings.options
-            for name, ours in vars(wanted.options).items():
-                theirs = getattr(options, name)
-                if ours == theirs or name in PER_PROGRAM:
-                    continue
-                why = (
-                    f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
-                    "in every program. To change an option, stop them all, then start them"
-                )
-                if name in ("durability", "lease_reads"):
-                    return ValueError(f"{self.path}: {why}")
-                self._log_throttle.log(name, clock(), why)
-            for name in ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ():
-                ours = getattr(wanted, name)
-                theirs = getattr(reply.settings or wanted, name)
-                if ours != theirs:
-                    ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
-                    why = (
-                        f"the node of this shared dict runs with {name}={theirs}, not {ours}: to change it, stop all "
-                        "programs that share the dict, then start them"
-                    )
-                    self._log_throttle.log(name, clock(), why)
-            if wanted.archive not in (None, (reply.settings or wanted).archive):
-                why = (
-                    f"the node of this shared dict doesn't upload to {shown(wanted.archive)}: to change its archive=, "
-                    "stop all programs that share the dict, then start them"
-                )
-                self._log_throttle.log("archive", clock(), why)
+            self._check_identity(wanted, reply)
+            running = reply.settings or wanted
+            if (mismatch := self._compare_options(wanted.options, running.options)) is not None:
+                return mismatch
+            self._warn_of_other_settings(wanted, running)
         self._link.identify(reply)
         self._learn(reply)
         return None
+
+    def _check_identity(self, wanted: msg.NodeSettings, reply: msg.Attached) -> None:
+        """Raise `ValueError` if the running node has another address or cluster than this program asks for."""
+        if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
+            if wanted.discover is not None and reply.address != NO_NETWORK:
+                raise ValueError(
+                    f"{self.path}: the node of this shared dict is running at {reply.address}, not at "
+                    f"{wanted.address}. To move it, stop all programs that share the dict, then start them"
+                )
+            raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
+        if reply.alone:
+            if len(wanted.founders) > 1:
+                raise founded_alone(self.path, reply.address)
+            _, join = joining(wanted)
+            if join is not None:
+                join.check_joined(self.path, {reply.cluster_id}, [reply.address])
+
+    def _compare_options(self, wanted: Options, running: Options) -> ValueError | None:
+        """Warn of options that differ from the running node's. Returns an error if one of them affects safety."""
+        for name, ours in vars(wanted).items():
+            theirs = getattr(running, name)
+            if ours == theirs or name in PER_PROGRAM:
+                continue
+            why = (
+                f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
+                "in every program. To change an option, stop them all, then start them"
+            )
+            if name in ("durability", "lease_reads"):
+                return ValueError(f"{self.path}: {why}")
+            self._log_throttle.log(name, clock(), why)
+        return None
+
+    def _warn_of_other_settings(self, wanted: msg.NodeSettings, running: msg.NodeSettings) -> None:
+        """Warn of arguments that have no effect, because the node is already running with other values."""
+        names = ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ()
+        for name in names:
+            ours = getattr(wanted, name)
+            theirs = getattr(running, name)
+            if ours != theirs:
+                ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
+                why = (
+                    f"the node of this shared dict runs with {name}={theirs}, not {ours}: to change it, stop all "
+                    "programs that share the dict, then start them"
+                )
+                self._log_throttle.log(name, clock(), why)
+        if wanted.archive not in (None, running.archive):
+            why = (
+                f"the node of this shared dict doesn't upload to {shown(wanted.archive)}: to change its archive=, "
+                "stop all programs that share the dict, then start them"
+            )
+            self._log_throttle.log("archive", clock(), why)
 
     def _learn(self, attached: msg.Attached) -> None:
         """Remember the node process's settings, so that this program can restart that process if it exits.

@@ -1,4 +1,4 @@
-"""How a program starts the node process of a shared dict. `node.sharing.node_process` has the rules."""
+"""How a program starts the node process of a shared dict. `node.sharing.node_process` describes that process."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ SEND_TIMEOUT = 60.0
 """How long a program waits for a new node process to read its settings, in seconds."""
 
 STAND_BACK = 3.0
-"""For how long a program whose node has given way leaves the directory to the other process, in seconds."""
+"""How long a program that has closed its node for another process waits before it starts one again, in seconds."""
 
 _KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
 """The `PYTHON...` environment variables that the new interpreter gets. Others could make it import the program's
@@ -85,7 +85,9 @@ class NodeStart:
         try:
             if sys.platform == "win32":
                 raise NotImplementedError
-            environment = {name: text for name, text in os.environ.items() if name[:6] != "PYTHON" or name in _KEPT}
+            environment = {
+                name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _KEPT
+            }
             # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
             # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
             theirs = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
@@ -175,7 +177,7 @@ def reap(pid: int | None) -> None:
 
 
 def node_command() -> list[str] | None:
-    """Return the command that starts a node process, without the directory, or None if there is none (rule 5)."""
+    """Return the command that starts a node process, without the directory, or None if this program can't start one."""
     if loopback.IS_USED:
         return None
     if (option := getattr(sys, "_replidict_node_option", None)) is not None:  # set by the hook for PyInstaller
@@ -206,7 +208,7 @@ class _StateInProgram(NodeProcessState):
 
 
 class NodeInProgram:
-    """The node of a shared dict, in a program that can't start a node process (rule 5). The program attaches to it like
+    """The node of a shared dict, in a program that can't start a node process. The program attaches to it like
     all others. When the program closes its dict, one of the others takes over."""
 
     _runner: NodeRunner | None = None

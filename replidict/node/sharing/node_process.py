@@ -45,7 +45,7 @@ GRACE = 3.0
 """How long a node process waits for another connection after the last program has died, in seconds."""
 
 POLL_INTERVAL = 0.5
-"""How long the node process waits for news of its programs before it checks its state again, in seconds."""
+"""How long the node process waits for a program to disconnect before it checks its state again, in seconds."""
 
 STOP_WITHIN = 45.0
 """How long the node process waits for its programs to disconnect after a stop signal, in seconds. This is longer
@@ -98,7 +98,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     source = RelayedSource() if settings.discover == [] else None
     repair_source = None if source is None else StarterSource(channel)
     process = NodeProcessState(settings, RelayedCodec() if settings.own_codec else None, source)
-    life = _Lifetime(process)
+    lifetime = _Lifetime(process)
     logger = logging.getLogger("replidict")
     logger.addHandler(process)
     logger.setLevel(logging.DEBUG)
@@ -116,7 +116,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     for number in range(3):
         os.dup2(nothing, number)
     if runner is not None:
-        life.spend(runner)
+        lifetime.run(runner)
     os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
 
 
@@ -136,9 +136,9 @@ class _Lifetime:
     def _stop(self, *_: object) -> None:
         self._stop_by = min(self._stop_by, clock() + STOP_WITHIN)
 
-    def spend(self, runner: NodeRunner) -> None:
+    def run(self, runner: NodeRunner) -> None:
         """Run the node while it is needed, then close it."""
-        until = clock() + GRACE
+        idle_deadline = clock() + GRACE
         while runner.node.failure is None:
             with suppress(Empty):
                 message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
@@ -149,7 +149,7 @@ class _Lifetime:
                     socket.send_fds(sock, [b"!"], lock)
                     return
                 self._left.append(sock)
-                until = clock() + (GRACE if message is None else 0.0)
+                idle_deadline = clock() + (GRACE if message is None else 0.0)
             users = runner.users()
             # After a stop signal, wait only for programs in the same control group. Those in other groups start a
             # new node process when this one exits.
@@ -159,7 +159,7 @@ class _Lifetime:
             elif users:
                 while self._left:
                     self._left.pop().close()
-            elif clock() >= until:
+            elif clock() >= idle_deadline:
                 break
         runner.close()
 

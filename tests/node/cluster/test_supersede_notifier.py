@@ -178,13 +178,15 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     other = stack.enter_context(ReplicatedDict[str, int](tmp_path / "other", address=old.addresses[1]))
     other["k"] = 1
     founder = old.open(0)
-    wait_until(lambda: bool(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")), "it is known")
+    wait_until(
+        lambda: bool(logged(caplog, logging.INFO, old.addresses[1], "now belongs to another cluster")), "it is known"
+    )
     back = old.open(2)
     wait_until_stopped(back)
     other["k"] = 2
     founder["k"] = 2
     wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
-    assert len(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
+    assert len(logged(caplog, logging.INFO, old.addresses[1], "now belongs to another cluster")) == 1
     other.close()
     late = old.open(1)
     wait_until_stopped(late)

@@ -352,7 +352,7 @@ def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
         shutil.rmtree(trio.root / f"n{number}")
     assert all(d.wait_ready(60) for d in [trio.open(0), trio.open(1)])
     damage_database(trio.path)
-    trio.refuses("founded anew.*only copy", timeout=3)
+    trio.refuses("created anew.*only copy", timeout=3)
 
 
 def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):

@@ -191,7 +191,7 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent", "the end holds nobody up"
         net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=11.0)
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
-        assert "does not take its answers" in caplog.text
+        assert "does not read its answers" in caplog.text
         serves(net, hosts)
 
 
@@ -246,7 +246,10 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
             net.run(lambda number=number: len(asked) == number)  # type: ignore[misc]
         net.run(lambda: all(half.read() and half.gone for half in halves[:2]))
         for half in halves[:2]:
-            assert isinstance(half.heard[-1], msg.FailedAnswer) and "too much is asked at once" in half.heard[-1].text
+            assert (
+                isinstance(half.heard[-1], msg.FailedAnswer)
+                and "requests of all clients together take too much memory" in half.heard[-1].text
+            )
         whole = RawClient(net, stranger, hosts[0])
         push(net, hosts[0], whole, LARGE_REQUEST)
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
@@ -281,7 +284,7 @@ def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCap
             slow.sock.send(message[10 * place :][:10])
             net.pass_time(8)
             assert len(hosts[0].wire.clients) == (2 if place == 0 else 1)
-        assert "stopped in the middle of what it asks" in caplog.text
+        assert "stopped in the middle of a request" in caplog.text
         net.run(lambda: stuck.read() or stuck.gone)
         net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=4.0)
         assert asked == []

@@ -210,7 +210,7 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
     then, the processes that share it can't read, but they see its status and can make a backup."""
     with served(tmp_path / "d") as host:
         host["a"] = 1
-    monkeypatch.setattr(RaftNode, "_is_as_new", lambda self: False)
+    monkeypatch.setattr(RaftNode, "_has_what_readers_saw", lambda self: False)
     with served(tmp_path / "d"), opened(tmp_path / "d") as d:
         wait_until(lambda: d.status().keys == 1, "the node has reported its status")
         assert d.status().sharing == "attached"

@@ -143,7 +143,7 @@ def one_repair_a_day() -> Replacements:
 @mutant("repair reads", scenario=scenarios.an_interrupted_repair_continues)
 def withhold_until_repaired() -> Replacements:
     """A repaired node shows an empty dict."""
-    yield RaftNode, "_is_as_new", lambda self: True
+    yield RaftNode, "_has_what_readers_saw", lambda self: True
 
 
 @mutant("repair divergence", scenario=scenarios.the_only_copy_of_a_write_is_kept)

@@ -24,7 +24,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 def withhold_what_may_be_older() -> Replacements:
     """After a crash, plain reads show an older state than before, because the node doesn't know yet what is
     committed."""
-    yield RaftNode, "_is_as_new", lambda self: True
+    yield RaftNode, "_has_what_readers_saw", lambda self: True
 
 
 @mutant("plain reads", scenario=scenarios.a_killed_node_never_falls_back)
