@@ -1,0 +1,756 @@
+"""A write is applied at most once and in order, and its caller is told the truth, whatever happens to its command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+
+from replidict.errors import (
+    ClosedError,
+    DictFull,
+    DiskFull,
+    EncodingError,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    QuotaFull,
+    ReplidictError,
+    StorageError,
+    ValueTooLarge,
+)
+from replidict.fsm import commands as cmd
+from replidict.fsm.access.work import BATCH_WORK
+from replidict.fsm.outcomes import BatchApplied, Refusal
+from replidict.fsm.state_machine import StateMachine
+from replidict.fsm.values.codec import DEFAULT_CODEC, decode, encode, encode_key
+from replidict.local_copy.congestion import SMALL_BYTES
+from replidict.local_copy.proposals import (
+    LARGE_RESULT,
+    RETRY_AFTER,
+    ROOM_WAIT_HEARTBEATS,
+    SLOWEST_LINE,
+    WINDOW,
+    Proposals,
+    Write,
+    refusal_in,
+    result_of,
+)
+from replidict.local_copy.statistics import Statistics
+from replidict.options import Options
+from replidict.version import LEVEL
+from tests.support.state_machine import apply_next, batch
+from tests.support.storage import put
+
+OPTIONS = Options()
+ROOM_WAIT = ROOM_WAIT_HEARTBEATS * OPTIONS.heartbeat
+
+
+class Leader:
+    """The way to the leader. It keeps the commands that were sent, until the test takes them."""
+
+    def __init__(self) -> None:
+        self.connection: int | None = 1
+        self.commands: list[bytes] = []
+        self.accepts: Callable[[bytes], bool] = lambda command: True
+        self.room = inf
+        self.frees_room = False
+        self.alone = True
+
+    def route(self) -> object:
+        return self.connection
+
+    def send(self, command: bytes) -> bool:
+        is_accepted = self.accepts(command)
+        if is_accepted:
+            self.commands.append(command)
+        return is_accepted
+
+    def has_room(self, size: int) -> bool:
+        return size < self.room
+
+
+class Process:
+    """The writes of one process, and a real state machine. The test decides which commands get into the log."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.leader = Leader()
+        self.level: Any = SimpleNamespace(current=LEVEL, refusal=lambda needed: None)
+        self.wake = Mock()
+        self.machine = StateMachine(DEFAULT_CODEC)
+        apply_next(self.machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
+        consensus: Any = SimpleNamespace(
+            clock=lambda: self.now, rng=Random(1), forwarding=self.leader, state=SimpleNamespace(leader="b:1")
+        )
+        self.proposals = Proposals(consensus, OPTIONS, self.wake, self.level, Statistics(consensus.clock), lambda: None)
+
+    def submit(self, operation: cmd.Operation, size: int = 10, *, first: bool = False, **arguments: Any) -> Write:
+        def done() -> None:
+            answers.append(write)
+            assert len(answers) == 1, "a write is answered only once"
+            assert write.answered
+
+        answers: list[Write] = []
+        write = Write(operation, size, Mock(side_effect=done), **arguments)
+        self.proposals.submit(write, first=first)
+        return write
+
+    def count(self, size: int = 10, **arguments: Any) -> Write:
+        """Submit a write that increments a counter. Its result tells how many such writes have been applied."""
+        return self.submit(increment("counter"), size, **arguments)
+
+    def step(self) -> list[bytes]:
+        """Take a full step of the node, and return the commands that it has sent."""
+        self.proposals.step()
+        commands = self.leader.commands
+        self.leader.commands = []
+        return commands
+
+    def commit(self, *commands: bytes) -> None:
+        for command in commands:
+            self.proposals.on_outcome(apply_next(self.machine, command))
+
+    def install_snapshot(self, *commands: bytes) -> None:
+        """Apply commands without showing their outcomes to the process."""
+        for command in commands:
+            apply_next(self.machine, command)
+        self.proposals.on_snapshot_installed()
+
+    def settle(self) -> None:
+        """Commit all that is sent. Like a node between its timers, step only while the process asks for that."""
+        for _ in range(50):
+            if self.proposals.waiting or self.proposals.unsent:
+                self.commit(*self.step())
+
+    def send_batches(self, number: int) -> tuple[list[Write], list[bytes]]:
+        """Send writes that each fill a batch, and return them with their commands."""
+        writes = [self.count(SMALL_BYTES) for _ in range(number)]
+        commands = self.step()
+        assert len(commands) == number
+        return writes, commands
+
+    def end_session(self) -> None:
+        """Have another process close the session, which this process doesn't notice."""
+        sessions = list(self.machine.sessions)
+        self.commit(cmd.encode(cmd.OpenSession(b"another process")))
+        other = self.machine.applied_index
+        self.commit(batch(1, *map(cmd.CloseSession, [*sessions, other]), session=other))
+
+    @property
+    def content(self) -> dict[Any, Any]:
+        return {decode(item.key): decode(item.value) for item in self.machine.items.values()}
+
+
+def increment(key: object) -> cmd.Increment:
+    return cmd.Increment(encode_key(key), encode(1), encode(0))
+
+
+def outcomes(*writes: Write) -> list[Any]:
+    """Return what the caller of each write has learned: a value, the type of an error, or "waiting"."""
+    found: list[Any] = []
+    for write in writes:
+        if not write.done.called:  # type: ignore[attr-defined]
+            found.append("waiting")
+            continue
+        try:
+            result = result_of(write)
+        except ReplidictError as error:
+            found.append(type(error))
+        else:
+            found.append(decode(result) if isinstance(result, bytes) else result)
+    return found
+
+
+def batch_in(command: bytes) -> cmd.Batch:
+    decoded = cmd.decode_at(0, command)
+    assert isinstance(decoded, cmd.Batch)
+    return decoded
+
+
+@pytest.fixture
+def p() -> Process:
+    """A process that has a session, in which it has deleted a key that doesn't exist."""
+    process = Process()
+    process.submit(cmd.Delete(encode_key("absent")))
+    process.settle()
+    return process
+
+
+# -- once, and in order -----------------------------------------------------------------------------------------------
+
+
+def test_writes_are_applied_in_order_and_answered_only_then(p: Process) -> None:
+    """Writes that wait together share a batch. One that is submitted with `first` goes ahead of the others."""
+    writes = [p.count(), p.count(), p.count(first=True)]
+    assert (p.proposals.queued, p.proposals.busy, p.proposals.awaits_batch) == (3, True, False)
+    (command,) = p.step()
+    assert (p.proposals.queued, p.proposals.busy, p.proposals.awaits_batch) == (0, True, True)
+    assert outcomes(*writes) == ["waiting"] * 3
+    p.commit(command)
+    assert outcomes(*writes) == [2, 3, 1]
+    assert (p.proposals.busy, p.proposals.awaits_batch) == (False, False)
+
+
+def test_a_write_wakes_the_node_unless_it_is_for_later(p: Process) -> None:
+    """Then `flush` does."""
+    p.wake.reset_mock()
+    p.proposals.submit(Write(increment("counter"), 10, Mock()), later=True)
+    assert (p.wake.call_count, p.proposals.waiting) == (0, False)
+    p.proposals.flush()
+    assert (p.wake.call_count, p.proposals.waiting) == (1, True)
+    p.count()
+    assert p.wake.call_count == 2
+
+
+def test_the_batches_in_flight_are_limited(p: Process) -> None:
+    """The other writes stay in the process, where they can be taken back, and follow as the answers arrive."""
+    writes = [p.count(SMALL_BYTES) for _ in range(WINDOW + 2)]
+    commands = p.step()
+    assert (len(commands), p.proposals.queued) == (WINDOW, 2)
+    p.commit(*commands)
+    p.settle()
+    assert outcomes(*writes) == list(range(1, WINDOW + 3))
+
+
+def test_a_write_waits_for_a_leader(p: Process) -> None:
+    """Until there is one, the write can be taken back."""
+    p.leader.connection = None
+    kept = p.count()
+    recalled = p.count()
+    assert p.step() == []
+    assert p.proposals.recall(recalled)
+    p.leader.connection = 2
+    p.settle()
+    assert (outcomes(kept), p.content) == ([1], {"counter": 1})
+
+
+@pytest.mark.parametrize("applied", [0, 1, 2])
+def test_batches_are_sent_again_to_a_new_leader(p: Process, applied: int) -> None:
+    """They are applied once, however many of them the old leader has got into the log."""
+    writes, commands = p.send_batches(2)
+    assert p.step() == []
+    p.leader.connection = 2
+    later = p.count(SMALL_BYTES)
+    again = p.step()
+    assert again[:2] == commands
+    p.commit(*commands[:applied], *again)
+    p.settle()
+    assert (outcomes(*writes, later), p.content) == ([1, 2, 3], {"counter": 3})
+
+
+@pytest.mark.parametrize("size", [0, 20 * SLOWEST_LINE])
+def test_a_batch_without_an_answer_is_sent_again_in_the_end(p: Process, size: int) -> None:
+    """A large one gets more time, because it may still be on its way."""
+    p.submit(put("k", bytes(size)), size)
+    commands = p.step()
+    patience = RETRY_AFTER * OPTIONS.election_timeout + size / SLOWEST_LINE
+    p.now += patience - 1
+    assert p.step() == []
+    p.now += 2
+    assert p.step() == commands
+    assert p.step() == []
+
+
+def test_a_batch_that_follows_a_lost_one_is_sent_again(p: Process) -> None:
+    """The state machine has refused it, so it is not applied out of order."""
+    writes, (first, second) = p.send_batches(2)
+    p.commit(second)
+    assert outcomes(*writes) == ["waiting", "waiting"]
+    p.commit(first)
+    p.settle()
+    assert outcomes(*writes) == [1, 2]
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_no_batch_overtakes_one_that_could_not_be_sent(p: Process, is_resent: bool) -> None:
+    """The send queue has no room for the first batch, but would take the smaller ones behind it."""
+    p.submit(put("large", bytes(1000)), SMALL_BYTES)
+    writes = [p.count(SMALL_BYTES)]
+    if is_resent:
+        p.step()
+        p.leader.connection = 2
+    writes.append(p.count(SMALL_BYTES))
+    p.leader.accepts = lambda command: len(command) < 1000
+    assert p.step() == p.step() == []
+    p.leader.accepts = lambda command: True
+    p.settle()
+    assert (outcomes(*writes), list(p.content)) == ([1, 2], ["large", "counter"])
+
+
+def test_results_that_a_snapshot_has_skipped_are_fetched_again(p: Process) -> None:
+    """No batch acknowledges a result that has not arrived, so the session still has them all."""
+    writes, commands = p.send_batches(3)
+    p.install_snapshot(*commands)
+    p.settle()
+    assert (outcomes(*writes), p.content) == ([1, 2, 3], {"counter": 3})
+
+
+def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> None:
+    """The caller gets the result of that operation. If the write is queued again, the operation is not doubled."""
+    write = p.count(before=increment("counter"))
+    commands = p.step()
+    p.end_session()
+    p.commit(*commands)
+    p.settle()
+    assert (outcomes(write), p.content) == ([1], {"counter": 2})
+
+
+def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
+    """The leader then updates the cluster's clock first, so that a ttl doesn't count from an earlier time."""
+    p.count()
+    (plain,) = p.step()
+    p.submit(cmd.Expiring(put("k", 1), 1000, None))
+    p.count()
+    (timed,) = p.step()
+    assert (type(batch_in(plain)), type(batch_in(timed))) == (cmd.Batch, cmd.TimedBatch)
+
+
+# -- sessions ---------------------------------------------------------------------------------------------------------
+
+
+def test_the_outcomes_of_other_processes_are_ignored() -> None:
+    """Neither their sessions nor their results are taken for this process's, although the sequence is the same."""
+    p = Process()
+    write = p.count()
+    (request,) = p.step()
+    p.commit(cmd.encode(cmd.OpenSession(b"another process")))
+    other = p.machine.applied_index
+    assert p.step() == [] and not p.proposals.awaits_batch
+    p.commit(request)
+    (command,) = p.step()
+    p.commit(batch(1, increment("counter"), session=other))
+    assert outcomes(write) == ["waiting"] and not p.proposals.has_written
+    p.commit(command)
+    assert outcomes(write) == [2] and p.proposals.has_written
+
+
+def test_a_second_session_is_closed_at_once() -> None:
+    """The request for a session was sent again, and both copies are in the log."""
+    p = Process()
+    write = p.count()
+    (request,) = p.step()
+    p.leader.connection = 2
+    assert p.step() == [request]
+    p.commit(request)
+    session = p.machine.applied_index
+    commands = p.step()
+    p.commit(request, *commands)
+    p.settle()
+    assert (outcomes(write), list(p.machine.sessions)) == ([1], [session])
+
+
+@pytest.mark.parametrize("had_snapshot", [False, True])
+def test_writes_go_on_in_a_new_session(p: Process, had_snapshot: bool) -> None:
+    """The process has seen every entry since it sent them, so they were not applied. They keep their order."""
+    if had_snapshot:
+        p.install_snapshot()
+    writes = [p.count(), p.count()]
+    commands = p.step()
+    writes += [p.count(), p.count()]
+    commands += p.step()
+    writes.append(p.count())
+    p.end_session()
+    p.commit(*commands)
+    p.settle()
+    assert (outcomes(*writes), p.content) == ([1, 2, 3, 4, 5], {"counter": 5})
+
+
+def test_the_outcome_is_unknown_if_the_session_ends_behind_a_snapshot(p: Process) -> None:
+    """The snapshot may include the write, so it is not repeated in a new session. Later writes are."""
+    (skipped,), commands = p.send_batches(1)
+    p.install_snapshot(*commands)
+    later = p.count()
+    p.end_session()
+    p.settle()
+    assert (outcomes(skipped, later), p.content) == ([OutcomeUnknown, 2], {"counter": 2})
+
+
+def test_the_outcome_is_unknown_if_the_result_was_discarded(p: Process) -> None:
+    """The batch was applied, so it is neither sent again nor reported as not applied."""
+    (write,), (command,) = p.send_batches(1)
+    sent = batch_in(command)
+    p.proposals.on_outcome(BatchApplied(sent.session, sent.sequence, Refusal.FORGOTTEN))
+    assert outcomes(write) == [OutcomeUnknown]
+    assert not p.proposals.busy
+
+
+@pytest.mark.parametrize(("size", "is_kept"), [(LARGE_RESULT // 2, True), (LARGE_RESULT + 1, False)])
+def test_the_nodes_do_not_keep_a_large_result(p: Process, size: int, is_kept: bool) -> None:
+    """An empty batch acknowledges it if no write follows."""
+    p.submit(put("k", bytes(size)))
+    p.submit(cmd.Pop(encode_key("k")))
+    p.settle()
+    p.commit(*p.step())
+    (session,) = p.machine.sessions.values()
+    assert any(results for _, results in session.replies) == is_kept
+    assert p.step() == []
+
+
+@pytest.mark.parametrize(
+    ("had_value", "always", "is_closed"), [(False, False, False), (True, False, True), (False, True, True)]
+)
+def test_a_process_that_ends_closes_its_session(p: Process, had_value: bool, always: bool, is_closed: bool) -> None:
+    """Unless `always` is set, that is worth a write only if the session may hold a value."""
+    if had_value:
+        p.count()
+        p.settle()
+    p.wake.side_effect = p.settle
+    p.proposals.close_session(0, always=always)
+    assert (not p.machine.sessions) == is_closed
+
+
+def test_a_process_that_may_have_a_clone_leaves_its_session() -> None:
+    """The batch in flight is settled in the old session. No new one is sent there, and that session is closed."""
+    p = Process()
+    p.proposals.era = lambda: "before"
+    first = p.count()
+    p.commit(*p.step())
+    (command,) = p.step()
+    p.proposals.era = lambda: "after"
+    second = p.count()
+    assert p.step() == []
+    p.commit(command)
+    p.commit(*p.step())
+    p.commit(*p.step())
+    (next_command,) = p.step()
+    assert batch_in(next_command).session != batch_in(command).session
+    p.commit(next_command)
+    p.settle()
+    assert outcomes(first, second) == [1, 2]
+    assert list(p.machine.sessions) == [batch_in(next_command).session]
+
+
+def test_a_clone_may_share_only_the_writes_from_before_the_session() -> None:
+    """Both have the same ones, so a process that is paused again and again still gets to write."""
+    p = Process()
+    p.proposals.era = object  # another era at each call
+    earlier = p.count()
+    request = p.step()
+    p.now += 1
+    later = p.count()
+    p.commit(*request)
+    p.commit(*p.step())
+    assert outcomes(earlier, later) == [1, "waiting"]
+
+
+# -- callers that stop waiting ----------------------------------------------------------------------------------------
+
+
+def test_a_write_that_is_given_up_before_it_is_sent_is_never_applied(p: Process) -> None:
+    """So no read has to wait for its outcome."""
+    write = p.count()
+    assert p.proposals.give_up(write)
+    assert not p.proposals.busy
+    p.settle()
+    assert p.content == {}
+    assert p.proposals.doubt is p.proposals.settled
+
+
+def test_a_write_that_was_sent_cannot_be_taken_back(p: Process) -> None:
+    """Giving it up leaves its outcome in doubt."""
+    (write,), commands = p.send_batches(1)
+    assert not p.proposals.recall(write)
+    assert not p.proposals.recall(None)
+    assert not p.proposals.give_up(write)
+    assert p.proposals.doubt is not p.proposals.settled
+    p.commit(*commands)
+    assert p.content == {"counter": 1}
+
+
+@pytest.mark.parametrize("original_is_first", [False, True])
+def test_an_empty_batch_settles_writes_that_were_given_up(p: Process, original_is_first: bool) -> None:
+    """Once it is applied, the original can no longer take effect."""
+    (write,), (original,) = p.send_batches(1)
+    p.proposals.give_up(write)
+    p.leader.connection = 2
+    (empty,) = p.step()
+    p.commit(*([original, empty] if original_is_first else [empty, original]))
+    later = p.count()
+    p.settle()
+    assert outcomes(later) == [2 if original_is_first else 1]
+
+
+@pytest.mark.parametrize("given_up", [0, 1])
+def test_a_batch_is_sent_again_unchanged_while_one_caller_waits(p: Process, given_up: int) -> None:
+    """Either copy may be the one that is applied, so both must have the same results."""
+    writes = [p.count(), p.count()]
+    commands = p.step()
+    p.proposals.give_up(writes[given_up])
+    p.leader.connection = 2
+    assert p.step() == commands
+
+
+def test_a_write_that_was_given_up_is_not_repeated_in_a_new_session(p: Process) -> None:
+    """Its caller may have found out meanwhile that it was not applied."""
+    (write,), commands = p.send_batches(1)
+    p.proposals.give_up(write)
+    p.end_session()
+    p.commit(*commands)
+    assert not p.proposals.busy
+
+
+@pytest.mark.parametrize(("after", "content"), [(4, {"long": 1, "short": 1}), (6, {"long": 1}), (11, {})])
+def test_a_detached_write_is_sent_only_until_its_deadline(p: Process, after: int, content: dict[str, int]) -> None:
+    """No caller waits for it, so its outcome is in doubt from the start."""
+    p.leader.connection = None
+    p.proposals.detach(p.submit(increment("long")), 10)
+    p.proposals.detach(p.submit(increment("short")), 5)
+    assert p.proposals.doubt is not p.proposals.settled
+    p.step()
+    p.now += after
+    p.leader.connection = 2
+    p.settle()
+    assert p.content == content
+
+
+# -- errors -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("failure", [ClosedError, StorageError])
+def test_a_node_that_stops_tells_which_writes_may_be_applied(p: Process, failure: type[ReplidictError]) -> None:
+    """Those in flight may. Queued and later ones get the error that has stopped the node."""
+    (sent,), _ = p.send_batches(1)
+    queued = p.count()
+    p.proposals.stop(failure("the node has stopped"))
+    assert outcomes(queued) == [failure]
+    with pytest.raises(OutcomeUnknown, match="may or may not be applied: the node has stopped") as raised:
+        result_of(sent)
+    assert isinstance(raised.value, StorageError) == (failure is StorageError)
+    with pytest.raises(failure):
+        p.count()
+    assert not p.proposals.busy
+
+
+def test_a_write_is_answered_if_the_node_fails_while_making_its_batch(p: Process) -> None:
+    """It was not sent, and its caller is told so."""
+    write = p.count()
+    with patch.object(p.leader, "has_room", side_effect=StorageError("the disk")), pytest.raises(StorageError):
+        p.step()
+    p.proposals.stop(StorageError("the disk"))
+    assert outcomes(write) == [StorageError]
+
+
+def test_a_batch_for_which_there_is_no_memory_leaves_no_gap(p: Process) -> None:
+    """Its writes are not applied, and the next batch takes its number."""
+    refused = p.count()
+    with patch.object(cmd, "encode", side_effect=MemoryError):
+        assert p.step() == []
+    later = p.count()
+    p.settle()
+    assert outcomes(refused, later) == [NotCommitted, 1]
+
+
+def test_a_refused_operation_fails_alone(p: Process) -> None:
+    """The other writes of its batch get their own results."""
+    writes = [p.count(), p.submit(cmd.Expiring(put("k", 1), None, lease=7)), p.count()]
+    p.settle()
+    assert outcomes(*writes) == [1, LeaseLost, 2]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [("DictFull", DictFull), ("QuotaFull", QuotaFull), ("LeaseLost", LeaseLost), ("OfALaterRelease", ReplidictError)],
+)
+def test_a_refusal_keeps_its_type_and_its_reason(name: str, kind: type[ReplidictError]) -> None:
+    """A type that this release doesn't know becomes a plain `ReplidictError`."""
+    error = refusal_in(f"{name}: the reason")
+    assert type(error) is kind
+    assert "the reason" in str(error)
+
+
+def test_the_writes_of_an_oversized_batch_are_not_applied(p: Process) -> None:
+    """The node has put an empty batch in its place, so the session goes on."""
+    writes = [p.count(), p.submit(cmd.Delete(encode_key("k")))]
+    (command,) = p.step()
+    p.commit(cmd.without_operations(command))
+    later = p.count()
+    p.settle()
+    assert outcomes(*writes, later) == [ValueTooLarge, ValueTooLarge, 1]
+
+
+def test_a_token_gets_no_more_work_into_a_batch_than_its_node_accepts(p: Process) -> None:
+    """A write that is too much work by itself is refused."""
+    p.proposals.has_token = True
+    items = [(encode_key(number), encode(0)) for number in range(BATCH_WORK + 1)]
+    too_much = p.submit(cmd.Update(items))
+    for _ in range(2):
+        p.submit(cmd.Update(items[: BATCH_WORK // 2 + 1]))
+    assert [len(batch_in(command).operations) for command in p.step()] == [1, 1]
+    assert outcomes(too_much) == [EncodingError]
+
+
+@pytest.mark.parametrize("rises", [True, False])
+def test_a_write_waits_for_its_feature_level(p: Process, rises: bool) -> None:
+    """Earlier writes go ahead, and later ones wait behind it. It is refused if the level won't rise soon."""
+    p.level.current = 1
+    p.submit(put("earlier", 1))
+    write = p.count()
+    p.submit(put("later", 1))
+    p.settle()
+    assert list(p.content) == ["earlier"]
+    if rises:
+        p.level.current = write.level
+    else:
+        p.level.refusal = lambda needed: "a member has an older release"
+    p.settle()
+    assert outcomes(write) == [1 if rises else NotCommitted]
+    assert list(p.content) == (["earlier", "counter", "later"] if rises else ["earlier", "later"])
+
+
+# -- no room ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_full_disk_refuses_values_but_not_deletes(p: Process) -> None:
+    """A single node has just measured its disk, so it refuses them at once."""
+    p.leader.room = 0
+    writes = [p.count(), p.submit(cmd.Delete(encode_key("k"))), p.count()]
+    p.settle()
+    assert (outcomes(*writes), p.content) == ([DiskFull, False, DiskFull], {})
+
+
+def test_a_value_that_is_only_returned_needs_no_room(p: Process) -> None:
+    """The size of a write includes its result."""
+    p.leader.room = 100
+    write = p.count(size=1000)
+    p.settle()
+    assert outcomes(write) == [1]
+
+
+@pytest.mark.parametrize(("frees_room", "after", "outcome"), [(False, 0.9, 1), (False, 1.1, DiskFull), (True, 1.1, 1)])
+def test_a_value_waits_for_room_that_may_come_soon(p: Process, frees_room: bool, after: float, outcome: Any) -> None:
+    """The members report their room only with heartbeats, and deleting rows takes time. Earlier writes don't wait."""
+    p.leader.room = 0
+    p.leader.alone = False
+    p.leader.frees_room = frees_room
+    earlier = p.submit(cmd.Delete(encode_key("k")))
+    write = p.count()
+    later = p.submit(cmd.Delete(encode_key("k")))
+    p.settle()
+    assert outcomes(earlier, write, later) == [False, "waiting", "waiting"]
+    p.now += after * ROOM_WAIT
+    p.settle()
+    p.leader.room = inf
+    p.settle()
+    assert outcomes(write, later) == [outcome, False]
+
+
+def test_an_operation_before_a_write_waits_for_room_with_it(p: Process) -> None:
+    """The two must be in one batch."""
+    p.leader.room = 0
+    p.leader.frees_room = True
+    write = p.count(before=increment("counter"))
+    assert p.step() == []
+    p.leader.room = inf
+    p.settle()
+    assert (outcomes(write), p.content) == ([1], {"counter": 2})
+
+
+def test_a_node_that_is_out_of_memory_takes_only_small_values(p: Process) -> None:
+    """A larger one first waits for a moment, in case memory is being freed."""
+    p.proposals.out_of_memory = "the memory is full"
+    p.proposals.largest_write = 100
+    writes = [p.count(100), p.count(101), p.count(100)]
+    p.settle()
+    assert outcomes(*writes) == [1, "waiting", "waiting"]
+    p.now += 1.1 * ROOM_WAIT
+    p.settle()
+    assert outcomes(*writes) == [1, DictFull, 2]
+
+
+@pytest.mark.parametrize("with_delete", [False, True])
+def test_values_that_the_node_has_left_out_are_refused(p: Process, with_delete: bool) -> None:
+    """Other processes have filled its disk meanwhile. A write that it has kept gets its own result."""
+    kept: list[cmd.Operation] = [cmd.Delete(encode_key("k"))] if with_delete else []
+    writes = [p.count(), *map(p.submit, kept)]
+    (command,) = p.step()
+    sent = batch_in(command)
+    p.leader.room = inf if with_delete else 0
+    p.commit(batch(sent.sequence, *kept, session=sent.session))
+    assert outcomes(*writes) == ([DiskFull, False] if with_delete else [DiskFull])
+
+
+# -- overload ---------------------------------------------------------------------------------------------------------
+
+
+def test_under_overload_writes_that_are_too_late_are_not_sent(p: Process) -> None:
+    """Those are certainly not applied. The rest keep their order, and the end of a job is never refused."""
+    writes = [p.count(SMALL_BYTES, timeout=5) for _ in range(100)]
+    job_end = p.submit(cmd.GiveBackJob(1, None), timeout=5)
+    patient = p.count()
+    was_overloaded = False
+    while commands := p.step():
+        p.now += 1
+        p.commit(*commands)
+        was_overloaded |= p.proposals.is_overloaded
+    results = [each for each in outcomes(*writes, patient) if each is not NotCommitted]
+    assert was_overloaded and WINDOW < len(results) < len(writes)
+    assert results == list(range(1, p.content["counter"] + 1))
+    assert outcomes(job_end, patient) == [None, len(results)]
+
+
+def test_a_slow_batch_alone_refuses_no_write(p: Process) -> None:
+    """After a failover, for instance, a write that was made meanwhile is sent, however little time it has left."""
+    _, commands = p.send_batches(1)
+    p.now += 1
+    write = p.count(timeout=5)
+    p.now += 4.9
+    p.commit(*commands)
+    assert not p.proposals.is_overloaded
+    p.settle()
+    assert outcomes(write) == [2]
+
+
+# -- all at once ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_every_answer_is_true_whatever_happens_to_the_commands(seed: int) -> None:
+    """Commands are lost, repeated and reordered, while leaders change, sessions end and callers give up."""
+    rng = Random(seed)
+    p = Process()
+    writes: list[Write] = []
+    never_sent: list[Write] = []
+    on_the_way: list[bytes] = []
+
+    def arriving() -> list[bytes]:
+        position = rng.choice([0, 0, rng.randrange(len(on_the_way) + 1)])
+        commands = on_the_way[position : position + 2]
+        if rng.random() < 0.8:  # otherwise, they arrive again later
+            del on_the_way[position : position + 2]
+        return commands
+
+    for _ in range(300):
+        (event,) = rng.choices(["write", "commit", "snapshot", "leader", "session", "give up"], [8, 16, 1, 1, 0.5, 1])
+        if event == "write":
+            writes.append(p.submit(increment(len(writes)), rng.choice([10, SMALL_BYTES])))
+        elif event == "commit":
+            p.commit(*arriving())
+        elif event == "snapshot":
+            p.install_snapshot(*arriving())
+        elif event == "leader":
+            arriving()  # these are lost
+            p.leader.connection = rng.getrandbits(32)
+        elif event == "session":
+            p.end_session()
+        elif writes and not writes[-1].answered and p.proposals.give_up(writes[-1]):
+            never_sent.append(writes[-1])
+        on_the_way += p.step()
+    p.leader.connection = -1
+    p.commit(*p.step())
+    p.settle()
+    p.commit(*on_the_way)
+
+    content = p.content
+    assert set(content.values()) == {1}, "at most once"
+    assert list(content) == sorted(content), "in order"
+    for key, write in enumerate(writes):
+        if write in never_sent:
+            assert key not in content
+        elif not write.abandoned and outcomes(write) != [OutcomeUnknown]:
+            assert outcomes(write) == [1] and key in content

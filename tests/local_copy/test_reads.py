@@ -1,0 +1,203 @@
+"""A linearizable read continues only when the copy has reached a read index that was requested after the read began."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replidict.errors import ClosedError, StorageError
+from replidict.fsm import commands as cmd
+from replidict.fsm import coordination
+from replidict.local_copy.reads import RETRY_PAUSE, Read, Reads, confirm
+from replidict.version import LEVEL
+from tests.support.state_machine import apply_next, opened, perform
+from tests.support.storage import put
+
+
+class Copy:
+    """The reads of one process. The test answers their requests for a read index, and says what is applied."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.state = SimpleNamespace(term=1, last_applied=0, is_leader=False)
+        self.requests: list[Callable[[int | None], None]] = []
+        """For each request so far, the function that answers it."""
+        self.continued: list[Read] = []
+        self.wake = Mock()
+        self.machine = opened()
+        read_index = SimpleNamespace(ask=self.requests.append)
+        consensus: Any = SimpleNamespace(clock=lambda: self.now, state=self.state, read_index=read_index)
+        self.reads = Reads(consensus, self.machine.coordination, self.wake)
+
+    def submit(self, *, applied: bool = False) -> Read:
+        read = Read(lambda: self.continued.append(read), applied)
+        self.reads.submit(read)
+        return read
+
+    def read_at(self, index: int, *, applied: bool = False) -> Read:
+        """Return a new read that has got this read index."""
+        read = self.submit(applied=applied)
+        self.step()
+        self.requests[-1](index)
+        return read
+
+    def step(self, last_applied: int | None = None) -> list[Read]:
+        """Take a step of the node, and return the reads that have continued in it."""
+        if last_applied is not None:
+            self.state.last_applied = last_applied
+        self.continued.clear()
+        self.reads.step()
+        self.reads.release()
+        return list(self.continued)
+
+
+@pytest.fixture
+def copy() -> Copy:
+    return Copy()
+
+
+def test_a_read_waits_for_its_index_and_continues_once(copy: Copy) -> None:
+    """Reads that arrive together share a request."""
+    reads = [copy.submit(), copy.submit()]
+    assert copy.wake.called and copy.reads.waiting
+    assert copy.step(last_applied=3) == []
+    assert not copy.reads.waiting
+    (answer,) = copy.requests
+    answer(5)
+    assert copy.step(last_applied=4) == []
+    assert copy.step(last_applied=5) == reads
+    assert [(read.answered, read.error) for read in reads] == [(True, None)] * 2
+    assert copy.step(last_applied=6) == []
+    assert len(copy.requests) == 1
+
+
+def test_a_read_never_uses_the_answer_to_an_earlier_request(copy: Copy) -> None:
+    """A write may have been acknowledged between that request and the read."""
+    first = copy.submit()
+    copy.step()
+    second = copy.submit()
+    copy.step()
+    third = copy.submit()
+    copy.requests[0](5)
+    assert copy.step(last_applied=9) == [first]
+    copy.requests[1](5)
+    assert copy.step() == [second]
+    copy.requests[2](5)
+    assert copy.step() == [third]
+
+
+def test_each_read_waits_for_its_own_index(copy: Copy) -> None:
+    """The answers may come in any order."""
+    high = copy.read_at(7)
+    low = copy.read_at(5)
+    also_low = copy.read_at(5)
+    assert copy.step(last_applied=6) == [low, also_low]
+    assert copy.step(last_applied=7) == [high]
+
+
+@pytest.mark.parametrize("becomes_leader", [False, True])
+def test_a_read_that_found_no_leader_asks_again(copy: Copy, becomes_leader: bool) -> None:
+    """It does so after a pause, or at once if this node has become the leader."""
+    read = copy.submit()
+    copy.step()
+    copy.requests.pop()(None)
+    assert copy.step(last_applied=9) == []
+    assert (copy.requests, copy.reads.waiting, copy.reads.next_deadline()) == ([], False, RETRY_PAUSE)
+    if becomes_leader:
+        copy.state.is_leader = True
+    else:
+        copy.now = RETRY_PAUSE
+        assert copy.reads.waiting
+    assert copy.step() == []
+    assert copy.reads.next_deadline() == inf
+    copy.requests.pop()(9)
+    assert copy.step() == [read]
+
+
+def test_no_index_is_requested_for_a_read_that_was_given_up(copy: Copy) -> None:
+    """Otherwise, reads that time out would pile up while there is no leader."""
+    copy.submit().abandoned = True
+    copy.step()
+    assert (copy.requests, copy.reads.waiting) == ([], False)
+
+
+def test_a_read_asks_again_if_the_term_changes(copy: Copy) -> None:
+    """The entry at its index may be a `Tick` that was lost, and replaced by another entry."""
+    reads = [copy.read_at(5), copy.read_at(5)]
+    copy.state.term = 2
+    assert copy.step(last_applied=5) == []
+    copy.requests[-1](7)
+    assert copy.step(last_applied=6) == []
+    assert copy.step(last_applied=7) == reads
+
+
+def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) -> None:
+    """A read with `applied` also wants the revision and the locks, so it waits until the `Tick` is applied."""
+    barrier = copy.submit(applied=True)
+    plain = copy.read_at(5)
+    beyond = copy.read_at(6)
+    copy.reads.ahead = True
+    assert copy.step(last_applied=4) == [plain]
+    copy.reads.ahead = False
+    assert copy.step(last_applied=5) == [barrier]
+    assert copy.step(last_applied=6) == [beyond]
+
+
+def test_a_read_waits_for_all_keys_that_had_expired(copy: Copy, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Here each `Tick` removes one key. Keys that expire later don't hold the read up."""
+    monkeypatch.setattr(coordination, "PIECE", 1)
+    machine = copy.machine
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
+    ttls = {"a": 10, "b": 10, "c": 10, "d": 20, "e": 20}
+    perform(machine, *[cmd.Expiring(put(key, 0), ttl_ms, None) for key, ttl_ms in ttls.items()])
+
+    def tick(milliseconds: int) -> list[Read]:
+        apply_next(machine, cmd.encode(cmd.Tick(milliseconds)))
+        return copy.step(machine.applied_index)
+
+    given_up = copy.submit()
+    read = copy.read_at(machine.applied_index + 1)
+    given_up.abandoned = True
+    assert tick(15) == [given_up]
+    assert tick(25) == []
+    assert tick(25) == [read]
+    assert list(machine.items) == ["d", "e"]
+
+
+@pytest.mark.parametrize("stop", [Reads.stop, Reads.become_read_only])
+def test_every_read_fails_once_when_the_node_stops(copy: Copy, stop: Callable[[Reads, StorageError], None]) -> None:
+    """That holds however far it has come. A late answer changes nothing, and a new read raises the error."""
+    confirmed = copy.read_at(5)
+    asked = copy.submit()
+    copy.step()
+    new = copy.submit()
+    failure = StorageError("the disk has failed")
+    stop(copy.reads, failure)
+    assert len(copy.continued) == 3
+    assert [read.error for read in (confirmed, asked, new)] == [failure] * 3
+    copy.requests[-1](5)
+    assert copy.step(last_applied=5) == []
+    with pytest.raises(StorageError, match="the disk has failed"):
+        copy.submit()
+    assert not copy.reads.waiting
+
+
+@pytest.mark.parametrize(("is_doubtful", "stops", "reports"), [(True, False, 1), (False, False, 0), (True, True, 0)])
+def test_a_doubt_is_reported_only_on_a_current_copy(copy: Copy, is_doubtful: bool, stops: bool, reports: int) -> None:
+    """Hidden keys are not enough for that, and a read that fails reports nothing."""
+    report = Mock()
+    confirm(copy.reads, lambda: is_doubtful, report)
+    copy.step()
+    copy.requests[0](5)
+    copy.reads.ahead = True
+    copy.step(last_applied=4)
+    assert not report.called
+    if stops:
+        copy.reads.stop(ClosedError("closed"))
+    copy.step(last_applied=5)
+    assert report.call_count == reports
