@@ -98,34 +98,37 @@ def write_if_unchanged(
     """
     copy = waiter.copy
     deadline = copy.clock() + seconds
-    newer = False
+    is_current = False  # whether the copy is known to include every write from before this call
     if first is not None or not copy.is_readable:  # `look` would wait until the copy can be read
         result = yield from waiter.write(first or nothing, seconds)
         if isinstance(result, list):
             return result, None  # type: ignore[return-value]  # there is no answer
-        newer = True
+        is_current = True
     while True:
         write = None
         left = seconds
         try:
             write, answer = yield from look()
         except Exception as error:
+            # The error may be due to a stale copy. If so, write `nothing` to catch up, and look again.
             reraise_signal()
-            if newer or type(error) is NotCommitted:  # the node of a partial copy has not answered
+            node_is_silent = type(error) is NotCommitted  # the node of a partial copy has not answered
+            if is_current or node_is_silent:
                 raise
-        if newer:
+        if is_current:
             if write is None:
                 return None, answer
             left = deadline - copy.clock()
             if left <= 0:
                 raise NotCommitted(
-                    f"{what} was changed again and again by others for {rounded(seconds)} s, and not by this call: try "
-                    "again"
+                    f"this call wrote nothing, because other writers kept changing {what} for {rounded(seconds)} s: "
+                    "try again"
                 )
         result = yield from waiter.write(write or nothing, left)
-        if write is not None and isinstance(result, int) and result is not False:
+        has_succeeded = isinstance(result, int) and result is not False
+        if write is not None and has_succeeded:
             return result, answer
-        newer = True
+        is_current = True
 
 
 # -- increments -------------------------------------------------------------------------------------------------------
@@ -137,7 +140,8 @@ def write_if_unchanged(
 def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: Seconds | None = None) -> cmd.Increment:
     """Return the operation that increments the number under an encoded key. Raises `TypeError` if `by` or `default` is
     not a number, and `ValueError` if `ttl` is invalid."""
-    number(by), number(default)
+    number(by)  # raises `TypeError` for anything else
+    number(default)
     amount = encoded_value(by, DEFAULT_CODEC, options)
     first = encoded_value(default, DEFAULT_CODEC, options)
     if ttl is None:
@@ -167,26 +171,28 @@ def with_sums(
     writes = list[cmd.Write]()
     incremented = [each.key for each in asked.writes if isinstance(each, cmd.Increment)]
     items = yield from keyspace.finding(waiter, incremented, seconds)
-    so_far: dict[Hashable, bytes | None] = {}
+    current: dict[Hashable, bytes | None] = {}  # the value of each key after the writes so far; None if it is absent
     for each in asked.writes:
         if isinstance(each, cmd.Enqueue | cmd.ImportJob):
             writes.append(each)
             continue
         write = each.operation if isinstance(each, cmd.Expiring) else each
-        where = canonical_key(write.key)
-        if isinstance(write, cmd.Increment):
-            if where not in so_far:
-                item = items.get(where)
-                checks.append((write.key, None if item is None else item.revision))
-                so_far[where] = None if item is None else item.value
-            by = DEFAULT_CODEC.decode(write.by)
-            default = DEFAULT_CODEC.decode(write.default)
-            key = decode_key(write.key)
-            total = added(key, so_far[where], by, default, values)
-            each = cmd.Rewrite(write.key, values.encode(total, key))
-            write = each
-        so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
-        writes.append(each)
+        canonical = canonical_key(write.key)
+        if not isinstance(write, cmd.Increment):
+            current[canonical] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
+            writes.append(each)
+            continue
+        if canonical not in current:  # the sum depends on the stored value, so that must not change
+            item = items.get(canonical)
+            checks.append((write.key, _revision_in(item)))
+            current[canonical] = None if item is None else item.value
+        by = DEFAULT_CODEC.decode(write.by)
+        default = DEFAULT_CODEC.decode(write.default)
+        key = decode_key(write.key)
+        total = added(key, current[canonical], by, default, values)
+        data = values.encode(total, key)
+        current[canonical] = data
+        writes.append(cmd.Rewrite(write.key, data))
     return replace(asked, checks=checks, writes=writes)
 
 
@@ -206,7 +212,8 @@ def with_sums(
 #    and then removed if it is unchanged.
 # 3. A program may have read an old copy, because its node had no leader. If it then overwrites or removes what it has
 #    read with `set`, `update`, `delete` or `clear`, the write first waits until the copy is confirmed. It is refused if
-#    it would destroy a value that the program has not seen. The writes of adapters and of the node's clients never are.
+#    it would destroy a value that the program has not seen. The writes of adapters and of the node's clients are never
+#    refused for that reason.
 
 
 K = TypeVar("K", bound=Hashable)
@@ -300,21 +307,28 @@ class Operations(Generic[K, V]):
         pairs = self._keyspace.full_pairs(pairs)
         if not self._values.keeps_unknown:
             return self._values.encode_pairs(pairs), {}
-        encoded = self._values.encode_pairs(pairs := list(pairs))
+        pairs = list(pairs)
+        encoded = self._values.encode_pairs(pairs)
         return encoded, {id(data): value for (_, data), (_, value) in zip(encoded, pairs, strict=True)}
 
     def find(self, waiter: Waiter, encoded: bytes, seconds: float) -> Steps[Item | None]:
         """Return the item of an encoded key, for a write that depends on it."""
-        return (yield from self._keyspace.finding(waiter, [encoded], seconds)).get(canonical_key(encoded))
+        items = yield from self._keyspace.finding(waiter, [encoded], seconds)
+        return items.get(canonical_key(encoded))
 
     def _guarded(
         self, waiter: Waiter, values: NewValues | None, write: Callable[[float], Steps[Answer]], seconds: float
     ) -> Steps[Answer]:
-        """Return `write(seconds)`, after the check of rule 3 if it needs that. `values` is None if it clears all keys.
-        Only a plain function may call this: in a generator, it can't be told who has made the call."""
+        """Return `write(seconds)`. If the program has read any of these keys from an unconfirmed copy, first check that
+        the write destroys no value that the program hasn't seen. `values` is None if the write clears all keys.
+
+        Don't call this from a generator: there, the stack no longer shows whether the program has made the call.
+        """
         copy = self._copy
         reads = copy.unconfirmed_reads
-        if reads is None or not copy.is_readable or copy.proposals.has_written or not is_called_by_program():
+        if reads is None or not copy.is_readable or copy.proposals.has_written:
+            return write(seconds)  # the copy is up to date, or nobody has read it yet
+        if not is_called_by_program():
             return write(seconds)
         if values is not None:
             values = {key: data for key, data in values.items() if reads.include(key)}
@@ -324,14 +338,16 @@ class Operations(Generic[K, V]):
         def checked() -> Steps[Answer]:
             deadline = copy.clock() + seconds
             yield from self._check_seen(waiter, reads.so_far(), values, seconds)
-            return (yield from write(max(deadline - copy.clock(), min(seconds, ANSWER_TIME))))
+            left = max(deadline - copy.clock(), min(seconds, ANSWER_TIME))  # the check may have used up the timeout
+            return (yield from write(left))
 
         return checked()
 
     def _check_seen(
         self, waiter: Waiter, reads: UnconfirmedReads, values: NewValues | None, seconds: float
     ) -> Steps[None]:
-        """Wait until the copy is confirmed. Raises `TransactionConflict` if the write must be refused (rule 3)."""
+        """Wait until the copy is confirmed. Raises `TransactionConflict` if the write would destroy a value that is
+        newer than what the program has read."""
         if in_node_thread():
             return  # the write itself is refused there
         try:
@@ -346,7 +362,8 @@ class Operations(Generic[K, V]):
             items = yield from self._keyspace.finding(waiter, [*values], seconds)
             present = [(items.get(canonical_key(key)), data) for key, data in values.items()]
             destroyed = [item for item, data in present if item is not None and item.value != data]
-        if keys := tuple(self._keyspace.decode(item.key) for item in destroyed if reads.has_missed(item)):
+        keys = tuple(self._keyspace.decode(item.key) for item in destroyed if reads.has_missed(item))
+        if keys:
             raise TransactionConflict(
                 f"nothing was written, because {brief(keys[0])} has a newer value than this node showed while it had "
                 "no leader: read it again. To begin with current data, call wait_ready() and check its result",
@@ -354,18 +371,20 @@ class Operations(Generic[K, V]):
             )
 
     def fetch_unknown(self, waiter: Waiter, key: K, seconds: float) -> Steps[Item | None]:
-        """Return the item of a key for `put`, if it is not copied and its unknown fields must be kept."""
+        """Fetch the `present` item for `put` from the node. Returns None if that is unnecessary, because this process
+        has a copy of the key, or the view doesn't keep fields that its type doesn't know."""
         if not self._values.keeps_unknown or self._keyspace.query_for(key) is None:
             return None
         return (yield from self.find(waiter, self._keyspace.encode(key), seconds))
 
     def put(self, key: K, value: V, modifiers: Modifiers, present: Item | None = None) -> Prepared:
-        """Return a write that stores a value unconditionally. It keeps only the unknown fields that `present` has, or
-        else this copy."""
+        """Return a write that stores a value unconditionally. Fields that the view's type doesn't know are taken over
+        from `present` or, without that, from the value in this copy."""
         encoded = self._keyspace.encode(key)
         data = self._values.encode(value, key)
         if self._values.converter is not None:
-            data = self._values.over(self._keyspace.peek(key) if present is None else present.value, data, key, value)
+            old = self._keyspace.peek(key) if present is None else present.value
+            data = self._values.over(old, data, key, value)
         operation: cmd.Operation = cmd.Put(encoded, data)
         if modifiers.keep_ttl:
             operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
@@ -391,10 +410,11 @@ class Operations(Generic[K, V]):
         encoded = self._keyspace.encode(key)
         data = self._values.encode(value, key)
         operation = modifiers.on(cmd.Add(encoded, data))
-        is_stored = (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
-        if is_stored:
-            self._values.over(None, data, key, value)  # for its warning
-        return is_stored
+        result = yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)
+        if result is not True:
+            return False
+        self._values.over(None, data, key, value)  # for its warning
+        return True
 
     def compare_and_set(
         self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
@@ -405,7 +425,9 @@ class Operations(Generic[K, V]):
         data = self._values.encode(value, key)
         if encoded is None:
             return False
-        is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16  # 1.0 is 9 times as long as 1
+        # For a token, the state machine compares only small values. Leave a margin, because the stored value may be
+        # equal but longer: encoded, 1.0 is 9 times as long as 1.
+        is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16
         if self._values.is_faithful and is_comparable and not modifiers.keep_ttl:
             operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
             prepared = Prepared(operation, len(encoded) + len(old) + len(data))
@@ -413,15 +435,16 @@ class Operations(Generic[K, V]):
                 return (yield from waiter.write(prepared, seconds)) is True
             except ReplidictError as error:
                 if type(error) is ReplidictError:  # the state machine could not compare the values
-                    self._check_codec(key, (yield from self.find(waiter, encoded, seconds)))
+                    item = yield from self.find(waiter, encoded, seconds)
+                    self._check_codec(key, item)
                 raise
 
+        # Otherwise, compare the values in this process.
         def is_expected(item: Item | None) -> bool:
             return item is not None and self._equal(key, item, old)
 
-        return (
-            yield from self._set_over(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
-        ) is not None
+        revision = yield from self._set_over(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
+        return revision is not None
 
     def _check_codec(self, key: K, item: Item | None) -> None:
         """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
@@ -429,6 +452,7 @@ class Operations(Generic[K, V]):
             self._values.decode(key, item.value)
 
     def _equal(self, key: K, present: Item, expected: bytes) -> bool:
+        """Whether a stored value equals an encoded one. Raises `EncodingError` if the comparison fails."""
         try:
             return present.value == expected or self._values.equal(key, present.value, expected)
         except DecodingError:
@@ -446,13 +470,15 @@ class Operations(Generic[K, V]):
         """Store a value if the current one has this revision. Returns whether it was stored."""
         revision = _revision_of(revision)
         if modifiers.keep_ttl or self._values.converter is not None:
-            return (yield from self.set_if(waiter, key, value, revision, modifiers, seconds)) is not None
+            new_revision = yield from self.set_if(waiter, key, value, revision, modifiers, seconds)
+            return new_revision is not None
         encoded = self._keyspace.encode_lookup(key)
         data = self._values.encode(value, key)
         if encoded is None:
             return False
         operation = modifiers.on(cmd.Replace(encoded, data, revision))
-        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+        prepared = Prepared(operation, len(encoded) + len(data))
+        return (yield from waiter.write(prepared, seconds)) is True
 
     def set_if(
         self, waiter: Waiter, key: K, value: V, revision: int | None, modifiers: Modifiers, seconds: float
@@ -465,13 +491,13 @@ class Operations(Generic[K, V]):
         if encoded is None:
             return None
         if revision is not None and self._values.keeps_unknown:
-            return (
-                yield from self._set_over(
-                    waiter, key, value, encoded, data, lambda item: _revision_in(item) == revision, modifiers, seconds
-                )
-            )
+
+            def has_revision(item: Item | None) -> bool:
+                return _revision_in(item) == revision
+
+            return (yield from self._set_over(waiter, key, value, encoded, data, has_revision, modifiers, seconds))
         if revision is not None and self._values.warns_of_unknown:
-            self._values.over(self._keyspace.peek(key), data, key, value)
+            self._values.over(self._keyspace.peek(key), data, key, value)  # for its warning
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
         if revision is None and isinstance(result, int):
             self._values.over(None, data, key, value)  # for its warning
@@ -488,8 +514,8 @@ class Operations(Generic[K, V]):
         modifiers: Modifiers,
         seconds: float,
     ) -> Steps[int | None]:
-        """Read a key, and store a value over it if its item is `wanted`, with no other write in between. Returns the
-        new revision, or None if nothing was stored."""
+        """Read a key's item and, if `wanted(item)` is true, replace its value, with no other write in between.
+        `encoded` and `data` are the encoded key and value. Returns the new revision, or None if nothing was stored."""
 
         def look() -> Steps[tuple[Prepared | None, None]]:
             item = yield from self.find(waiter, encoded, seconds)
@@ -533,7 +559,10 @@ class Operations(Generic[K, V]):
         what = f"the value of key {brief(key)}"
         take = self._take(encoded, self._size_of(key))
         taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
-        return self._values.decode(key, taken[1]) if isinstance(taken, list) else value
+        if not isinstance(taken, list):
+            return value
+        _, data = taken  # `take` has removed the key, and returned the encoded pair
+        return self._values.decode(key, data)
 
     def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
         """Remove and return the pair that was inserted last."""
@@ -555,10 +584,12 @@ class Operations(Generic[K, V]):
         taken, pair = yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first)
         if not isinstance(taken, list):
             return pair
-        key = decode_key(taken[0])
-        return key, self._values.decode(key, taken[1])
+        encoded, data = taken  # the first write has removed the pair, and returned it
+        key = decode_key(encoded)
+        return key, self._values.decode(key, data)
 
     def _find_last_shown(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
+        """Return the last item that the view doesn't hide, or None if there is none."""
         items = yield from self._keyspace.finding_all(waiter, seconds)
         for key in reversed(list(items)):
             item = yield from self.find(waiter, items[key].key, seconds)
@@ -567,7 +598,8 @@ class Operations(Generic[K, V]):
         return None
 
     def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
-        """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
+        """Return a command that pops `key` (None: the last key) if every machine can decode its value. Returns None if
+        this view has a custom codec or a type, because it must then decode the value before it removes the key."""
         is_default = self._values.converter is None and self._values.codec.decode is DEFAULT_CODEC.decode
         return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
 
@@ -600,14 +632,17 @@ class Operations(Generic[K, V]):
 
     def _clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         prefix = self._keyspace.prefix
-        yield from waiter.write(Prepared(cmd.DeletePrefix(prefix) if prefix else cmd.Clear(), len(prefix)), seconds)
+        operation = cmd.DeletePrefix(prefix) if prefix else cmd.Clear()
+        yield from waiter.write(Prepared(operation, len(prefix)), seconds)
 
     def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
         encoded, given = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
 
         def write(left: float) -> Steps[int]:
-            return (yield from self._store(waiter, encoded, given, PLAIN, left)) if encoded else 0
+            if not encoded:
+                return 0
+            return (yield from self._store(waiter, encoded, given, PLAIN, left))
 
         if self._copy.unconfirmed_reads is None:
             return write(seconds)
@@ -616,11 +651,15 @@ class Operations(Generic[K, V]):
     def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
         values."""
-        return (yield from self._store(waiter, *self._pairs(pairs_of(pairs)), modifiers, seconds))
+        encoded, given = self._pairs(pairs_of(pairs))
+        return (yield from self._store(waiter, encoded, given, modifiers, seconds))
 
     def _store(
         self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
     ) -> Steps[int]:
+        """Store encoded pairs, in as many commands as they need, and return the last revision. `pairs` and `values` are
+        what `_pairs` returns."""
+
         def prepare(part: Pairs, size: int) -> Prepared:
             if part and modifiers is PLAIN:
                 return Prepared(cmd.Update(part), size)
@@ -632,8 +671,9 @@ class Operations(Generic[K, V]):
                 return self._store_over(waiter, part, values, modifiers, left)
             return waiter.write(prepare(part, size), left)
 
-        more = 0 if modifiers is PLAIN and not self._values.keeps_unknown else EXPIRING_BYTES
-        results = yield from self._in_turn(pairs, more, write, seconds, "stored")
+        is_plain = modifiers is PLAIN and not self._values.keeps_unknown
+        overhead = 0 if is_plain else EXPIRING_BYTES
+        results = yield from self._write_in_parts(pairs, overhead, write, seconds, "stored")
         return results[-1]  # type: ignore[return-value]  # the results are revisions
 
     def _store_over(
@@ -660,7 +700,8 @@ class Operations(Generic[K, V]):
                 )
             return Prepared(fenced(cmd.Transact(checks, writes), modifiers.fence), size), None
 
-        return (yield from write_if_unchanged(waiter, look, NOTHING, "one of the values", seconds))[0]
+        result, _ = yield from write_if_unchanged(waiter, look, NOTHING, "one of the values", seconds)
+        return result
 
     def delete_many(self, waiter: Waiter, keys: Any, seconds: float) -> Steps[int]:
         """Remove many keys. Returns how many were there.
@@ -670,33 +711,35 @@ class Operations(Generic[K, V]):
         result lists them.
         """
         keys = keys_of(keys)
-        if self._keyspace.prefix:  # no tuple is a key here, and the error says more than the warning about that
+        if self._keyspace.prefix:  # check early: in a sub-dict, a tuple as a key would cause a less helpful warning
             check_no_pairs(keys, self._keyspace.peek, self._values.encode)
-        found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
-        encoded = [
-            (key, key) for key in dict(zip(canonical_keys(found), found, strict=True)).values()
-        ]  # 1 and 1.0 are one key
+        encoded = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
+        distinct = dict(zip(canonical_keys(encoded), encoded, strict=True))  # 1 and 1.0 are one key
+        entries = [(key, key) for key in distinct.values()]  # each key is sent twice: to check it, and to delete it
 
         def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
-            look = cmd.Transact([(key, None) for key, _ in part], [])
-            return waiter.write(Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look), left)
+            check_absent = cmd.Transact([(key, None) for key, _ in part], [])
+            delete = cmd.Transact([], [cmd.Delete(key) for key, _ in part])
+            return waiter.write(Prepared(delete, size, before=check_absent), left)
 
-        results = (yield from self._in_turn(encoded, CHECKED_BYTES, write, seconds, "removed")) if found else []
-        removed = sum(len(present) for present in results if isinstance(present, list))
+        removed = 0
+        if entries:
+            results = yield from self._write_in_parts(entries, CHECKED_BYTES, write, seconds, "removed")
+            removed = sum(len(present) for present in results if isinstance(present, list))
         if not removed:
             check_no_pairs(keys, self._keyspace.peek, self._values.encode)
         return removed
 
-    def _in_turn(
+    def _write_in_parts(
         self,
         entries: Pairs,
-        more: int,
+        overhead: int,
         write: Callable[[Pairs, int, float], Steps[cmd.Result]],
         seconds: float,
         done: str,
     ) -> Steps[list[cmd.Result]]:
-        """Write all entries, with as many commands as they need (rule 1), and return the results. `write` gets the
-        entries of one command, their total size with `more` bytes of overhead per entry, and the seconds that are left.
+        """Write all entries, with as many commands as they need, and return the results. `write` gets the entries of
+        one command, their total size with `overhead` bytes per entry, and the seconds that are left.
 
         If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
         "stored" or "removed".
@@ -707,17 +750,18 @@ class Operations(Generic[K, V]):
         results = list[cmd.Result]()
         most_keys: float = math.inf
         if self._copy.proposals.has_token:  # the node limits the work in a token's command
-            operations_per_entry = CHECKED_OPERATIONS if more else 1
+            operations_per_entry = CHECKED_OPERATIONS if overhead else 1
             most_keys = BATCH_WORK // operations_per_entry
-        for part, size in in_commands(entries, self._options.max_command_bytes, more, most_keys):
+        for part, size in in_commands(entries, self._options.max_command_bytes, overhead, most_keys):
             try:
                 left = max(deadline - clock(), 0.0) if written else seconds
-                results.append((yield from write(part, size, left)))
+                result = yield from write(part, size, left)
             except ReplidictError as error:
                 if not written:
                     raise
                 so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
-                raise _in_part(error, so_far, seconds) from error
+                raise _partly_written(error, so_far, seconds) from error
+            results.append(result)
             written += len(part)
         return results
 
@@ -735,49 +779,59 @@ class Operations(Generic[K, V]):
         `now_ms`, the present Unix time, that ttl also ends by the wall clock."""
         operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
         ttl_ms = operation.ttl_ms if isinstance(operation, cmd.IncrementExpiring) else None
-        if self._values.is_faithful:
-            if now_ms is not None:
-                operation = cmd.DatedIncrement(operation.key, operation.by, operation.default, ttl_ms, now_ms)
-            size = len(operation.key) + len(operation.by) + len(operation.default)
-            result = yield from waiter.write(Prepared(operation, size), seconds)
-            if isinstance(result, bytes):
-                return self._values.decode(key, result)  # type: ignore[no-any-return]
-            if result is None:
-                self._check_codec(key, (yield from self.find(waiter, operation.key, seconds)))
-                raise TypeError(
-                    f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
-                )
-            raise OverflowError(
-                f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
+        if not self._values.is_faithful:
+            return (yield from self._increment_locally(waiter, key, operation, ttl_ms, now_ms, seconds))
+        if now_ms is not None:
+            operation = cmd.DatedIncrement(operation.key, operation.by, operation.default, ttl_ms, now_ms)
+        size = len(operation.key) + len(operation.by) + len(operation.default)
+        result = yield from waiter.write(Prepared(operation, size), seconds)
+        if isinstance(result, bytes):
+            return self._values.decode(key, result)  # type: ignore[no-any-return]
+        if result is None:  # the stored value is not a number
+            item = yield from self.find(waiter, operation.key, seconds)
+            self._check_codec(key, item)
+            raise TypeError(
+                f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
             )
+        raise OverflowError(
+            f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
+        )
 
-        by_full_keys = self._values.for_view(self._keyspace.whole)
+    def _increment_locally(
+        self, waiter: Waiter, key: K, operation: cmd.Increment, ttl_ms: int | None, now_ms: int | None, seconds: float
+    ) -> Steps[int | float | Decimal]:
+        """Compute the sum in this process, and store it if the number has not changed meanwhile. This is for a custom
+        codec or `type=`, which the state machine can't apply."""
+        whole_dict_codec = self._values.for_view(self._keyspace.whole)
+        increment = cmd.Transact([], [operation])
 
         def look() -> Steps[tuple[Prepared, int | float | Decimal]]:
-            made = yield from with_sums(waiter, cmd.Transact([], [operation]), self._keyspace, by_full_keys, seconds)
-            data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
-            if ttl_ms is not None and made.checks[0][1] is None:  # the key is absent
-                created = Modifiers(ttl_ms, wall_ms=now_ms + ttl_ms if now_ms else 0).storing(operation.key, data)
-                made = cmd.Transact(made.checks, [created])
-            return Prepared(made, len(operation.key) + len(data)), self._values.decode(key, data)
+            transaction = yield from with_sums(waiter, increment, self._keyspace, whole_dict_codec, seconds)
+            data = transaction.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
+            _, revision = transaction.checks[0]
+            if ttl_ms is not None and revision is None:  # this creates the key, so it gets the ttl
+                wall_ms = now_ms + ttl_ms if now_ms else 0
+                create = Modifiers(ttl_ms, wall_ms=wall_ms).storing(operation.key, data)
+                transaction = cmd.Transact(transaction.checks, [create])
+            return Prepared(transaction, len(operation.key) + len(data)), self._values.decode(key, data)
 
-        return (yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
+        _, total = yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds)
+        return total
 
     def expire(self, waiter: Waiter, key: object, ttl: Seconds | None, seconds: float) -> Steps[bool]:
         """Change or remove the ttl of a key. Returns whether the key exists."""
         encoded = self._keyspace.encode_lookup(key)
         ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
-        return (
-            encoded is not None
-            and (yield from waiter.write(Prepared(cmd.Expire(encoded, ttl_ms), len(encoded)), seconds)) is True
-        )
+        if encoded is None:
+            return False
+        prepared = Prepared(cmd.Expire(encoded, ttl_ms), len(encoded))
+        return (yield from waiter.write(prepared, seconds)) is True
 
     def break_lock(self, waiter: Waiter, name: str, token: int, seconds: float) -> Steps[bool]:
         """Take a lock away from its holder. Returns whether it was held."""
         token = number_of(token, "token", "a token, as locks() returns it")
-        return (
-            yield from waiter.write(Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds)
-        ) is True
+        operation = cmd.BreakLock(text_of(name, "name", 1), token)
+        return (yield from waiter.write(Prepared(operation, 64 + len(name)), seconds)) is True
 
 
 def _revision_of(revision: object) -> int:
@@ -792,15 +846,18 @@ def _removal(operation: cmd.Remove) -> Prepared:
     return Prepared(operation, len(operation.key))
 
 
-def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
+def _partly_written(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
     """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
     keeps_class = isinstance(error, AccessDenied | DictFull | DiskFull | StorageError)
     if keeps_class or not isinstance(error, NotCommitted | OutcomeUnknown):
         return type(error)(f"{error}; {so_far}")
     others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
-    pause = blame_pause(seconds, "timeout=")
-    why = f"{pause or 'its time ran out, or the majority was gone'}. Call it again to do the rest"
+    if isinstance(error, LeaseLost):
+        why = str(error)
+    else:
+        cause = blame_pause(seconds, "timeout=") or "its time ran out, or the majority was gone"
+        why = f"{cause}. Call it again to do the rest"
     return OutcomeUnknown(
-        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...) or a token's limit, and "
-        + (str(error) if isinstance(error, LeaseLost) else why)
+        f"{so_far}, and {others}. The call was split because it was larger than Options(max_command_bytes=...) or a "
+        f"token's limit. Then it failed: {why}"
     )

@@ -43,8 +43,8 @@ def is_current(copy: DictCopy) -> bool:
         raise_copy(copy.failure)
     if copy.proposals.doubt is not copy.proposals.settled:
         return False
-    replicated = copy.machine.coordination.clock
-    if replicated.deadlines and replicated.is_due(copy.cluster_clock.now()):
+    expiry_clock = copy.machine.coordination.clock
+    if expiry_clock.deadlines and expiry_clock.is_due(copy.cluster_clock.now()):
         return False
     consensus = copy.consensus
     commit_index = consensus.state.commit_index
@@ -101,17 +101,17 @@ def not_answered(copy: DictCopy, seconds: float) -> ReadTimeout:
     """Return the error for a plain read of keys that are not copied, if no node has answered in time."""
     why = local_cause(copy, seconds) or f"check {copy.needed}"
     return ReadTimeout(
-        f"this process doesn't copy what was to be read, and no node answered within {rounded(seconds)} s: {why}. Only "
-        "the prefixes in copy= can be read without a node"
+        f"this process has no copy of the requested keys, and no node answered within {rounded(seconds)} s: {why}. "
+        "Only the prefixes in copy= can be read without a node"
     )
 
 
 def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
     """Submit a linearizable read whose caller waits for up to `seconds`.
 
-    If callers in this process have given up on writes that may still be applied, the read first waits for a write that
-    changes nothing. The writes of a process are applied in order, so by then each abandoned write either has been
-    applied or never will be.
+    If callers in this process have stopped waiting for writes that may still be applied, the read first waits for a
+    write that changes nothing. The writes of a process are applied in order, so by then each abandoned write either has
+    been applied or never will be.
     """
     proposals = copy.proposals
     doubt = proposals.doubt
@@ -132,30 +132,42 @@ def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
 
 
 def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:
-    """Give up on a write that was not answered within `seconds`, and return the error for its caller."""
+    """Abandon a write that was not answered within `seconds`, and return the error for its caller."""
     if isinstance(submitted.operation, JOB_ENDINGS) and copy.proposals.is_overloaded:
+        # Keep this write queued, or the job would run again and add to the load.
         copy.proposals.detach(submitted, inf)
         return OutcomeUnknown(
             f"the end of this job was not confirmed within {rounded(seconds)} s. It will be recorded after this "
             f"process's earlier writes, if the dict stays open. It waits because {copy.proposals.why_behind()}"
         )
-    if copy.proposals.give_up(submitted):
-        if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:
-            return NotCommitted(copy.feature_level.why_not(submitted.level))
-        if cause := local_cause(copy, seconds):
-            return NotCommitted(
-                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {cause}"
-            )
-        if copy.consensus.state.leader is not None and copy.proposals.awaits_batch:
-            return NotCommitted(
-                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
-                f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
-            )
-        log = "" if copy.status().waiting_for else ", and see in the log of this node whether others refuse it"
+    was_never_sent = copy.proposals.give_up(submitted)
+    if was_never_sent:
+        return _not_sent(copy, submitted, seconds)
+    return _not_confirmed(copy, seconds)
+
+
+def _not_sent(copy: DictCopy, write: Write, seconds: float) -> NotCommitted:
+    """Return the error for a write that has timed out before it was sent, with the most likely cause."""
+    if write.level > copy.feature_level.current and copy.consensus.state.leader is not None:
+        return NotCommitted(copy.feature_level.why_not(write.level))
+    if cause := local_cause(copy, seconds):
         return NotCommitted(
-            f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
-            f"applied and never will be. Check {copy.needed}{log}"
+            f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {cause}"
         )
+    if copy.consensus.state.leader is not None and copy.proposals.awaits_batch:
+        return NotCommitted(
+            f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
+            f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
+        )
+    log = "" if copy.status().waiting_for else ", and look in this node's log for refused connections"
+    return NotCommitted(
+        f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
+        f"applied and never will be. Check {copy.needed}{log}"
+    )
+
+
+def _not_confirmed(copy: DictCopy, seconds: float) -> OutcomeUnknown:
+    """Return the error for a write that has timed out after it was sent, with the most likely cause."""
     if cause := local_cause(copy, seconds):
         return OutcomeUnknown(
             f"this write was sent, but not confirmed within {rounded(seconds)} s: {cause}. The write may or may not be "

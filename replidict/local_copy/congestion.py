@@ -27,22 +27,23 @@ QUEUEING = 0.2
 """How long batches should wait in the cluster at most, in seconds."""
 
 LONGEST_TARGET = 1.0
-"""The limit of the target (rule 2), in seconds."""
+"""The upper limit of the target latency of a batch, in seconds."""
 
-PATIENT = 10.0
-"""From this timeout on, the limit of the target is twice as long, for a cluster or a network that has become slow."""
+LONG_TIMEOUT = 10.0
+"""If the writes have at least this timeout, in seconds, `LONGEST_TARGET` is doubled. That helps if the cluster or the
+network has become slow."""
 
 SMALL_BYTES = 4 * 1024
-"""The size up to which a batch is small (rule 2). A process begins with such batches."""
+"""A batch of up to this size is small enough to measure the base latency. It is also the initial size limit."""
 
 STEP_BYTES = 1024
 """Added to each new size limit, so that competing processes end up with equal shares."""
 
 FASTEST_GROWTH = 8
-"""The largest factor by which batches grow (rule 1)."""
+"""The largest factor by which the size limit grows at once, while batches take hardly longer than an empty command."""
 
 UNNOTICED = QUEUEING / 4
-"""The delay that such a jump may add to each batch, in seconds."""
+"""The delay that such fast growth may add to each batch, in seconds."""
 
 SAMPLES = 9
 """The expected latency is the median of this many batches. A single stall delays less than half of them."""
@@ -58,7 +59,8 @@ MOST_SPARE = 0.3
 """The largest such share."""
 
 BARELY = 1.25
-"""A write of a single burst must have this many times the expected latency left (rule 5)."""
+"""If no later write could take its place, a write is still sent as long as it has this many times the expected latency
+left."""
 
 
 class Congestion:
@@ -69,7 +71,8 @@ class Congestion:
         self.batch_bytes = min(SMALL_BYTES, most_bytes)
         """The size limit of the next batch. A larger write is sent alone."""
         self.behind_until = -inf
-        """The time until which the process counts as behind, unless another batch is confirmed first (rule 3)."""
+        """The time until which the process counts as behind, unless another batch is confirmed first. A process is
+        behind while it makes writes faster than the cluster confirms them."""
         self.round_trip = 0.0
         """The latency of the command that opened the session, or of a later one that was faster."""
         self._base_latency = inf
@@ -81,26 +84,17 @@ class Congestion:
         self._dropped_at = -inf
 
     def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float, timeout: float) -> None:
-        """Learn from a batch that has just been confirmed. `queued_since` is when the oldest queued write was made,
-        and `timeout` is how long the queued writes may take."""
+        """Learn from a batch that has just been confirmed: adjust the size limit, and decide whether the process is
+        behind. `queued_since` is when the oldest queued write was made, and `timeout` is how long the queued writes may
+        take."""
         latency = max(now - sent_at, 1e-6)
         if latency < self._base_latency or size <= SMALL_BYTES or writes == 1:
             self._base_latency = latency
         self._fastest = min(self._fastest, latency)
-        longest = LONGEST_TARGET * (2 if timeout >= PATIENT else 1)
-        target = max(min(self._base_latency + QUEUEING, longest), self._fastest + QUEUEING)
         self.round_trip = min(self.round_trip, latency)
-        growth = min(target / latency, 2)
-        if (delay := latency - self.round_trip) < UNNOTICED:
-            growth = max(growth, UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH))
-        fitting = min(int(size * growth) + STEP_BYTES, self._most_bytes)
-        if latency > target:
-            self.batch_bytes = min(self.batch_bytes, fitting)
-        else:  # steps that are smaller than a write must add up
-            added_up = min(self.batch_bytes + fitting - size, 2 * size + STEP_BYTES, self._most_bytes)
-            self.batch_bytes = max(self.batch_bytes, fitting, added_up)
+        self._resize(size, latency, self._target_latency(timeout))
         self._latencies.append(latency)
-        if queued_since <= sent_at:
+        if queued_since <= sent_at:  # a write was already queued when this batch was sent, and didn't fit into it
             self._sent_at = sent_at
             if now >= self.behind_until:
                 self._behind_since = now
@@ -109,8 +103,30 @@ class Congestion:
         else:
             self.behind_until = -inf
 
+    def _target_latency(self, timeout: float) -> float:
+        """Return how long a batch should take: `QUEUEING` more than a small batch, up to a limit. The limit is exceeded
+        only if no batch has ever been that fast."""
+        limit = 2 * LONGEST_TARGET if timeout >= LONG_TIMEOUT else LONGEST_TARGET
+        target = min(self._base_latency + QUEUEING, limit)
+        return max(target, self._fastest + QUEUEING)
+
+    def _resize(self, size: int, latency: float, target: float) -> None:
+        """Adjust `batch_bytes` after a batch of `size` bytes has taken `latency` seconds."""
+        growth = min(target / latency, 2)
+        delay = latency - self.round_trip
+        if delay < UNNOTICED:  # the batch took hardly longer than an empty command, so grow faster
+            fast_growth = UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH)
+            growth = max(growth, fast_growth)
+        fitting = min(int(size * growth) + STEP_BYTES, self._most_bytes)
+        if latency > target:
+            self.batch_bytes = min(self.batch_bytes, fitting)
+            return
+        # An increase may be too small to admit another write. So increases add up, to about twice this batch's size.
+        added_up = min(self.batch_bytes + fitting - size, 2 * size + STEP_BYTES, self._most_bytes)
+        self.batch_bytes = max(self.batch_bytes, fitting, added_up)
+
     def on_new_route(self) -> None:
-        """Forget how slow the previous node or leader was, so that no write is dropped because of it (rule 3)."""
+        """Forget how slow the previous node or leader was, so that no write is dropped because of it."""
         self._latencies.extend([0.0] * SAMPLES)
         self.behind_until = -inf
 
@@ -118,11 +134,16 @@ class Congestion:
         """Decide whether a write that was queued at `since` has too little time left to be sent. `last_deadline` is
         when the newest queued write times out."""
         if now >= self.behind_until or since > self._sent_at:
-            return False
+            return False  # the process is not behind, or this write has not had to wait for a whole batch
         share = MOST_SPARE if MOST_SPARE * timeout <= STALL else max(STALL / timeout, SPARE)
-        needed = 2 * self._expected + share * min(timeout, now - self._behind_since)
-        if last_deadline < now + needed + QUEUEING and self._dropped_at < self._behind_since:  # rule 5
+        spare = share * min(timeout, now - self._behind_since)
+        needed = 2 * self._expected + spare
+        # In a single burst, no later write could take this one's place. So send it as long as it can just make it.
+        newest_is_late_too = last_deadline < now + needed + QUEUEING
+        has_dropped = self._dropped_at >= self._behind_since
+        if newest_is_late_too and not has_dropped:
             needed = BARELY * self._expected
-        if is_late := since + timeout < now + needed:
+        is_late = since + timeout < now + needed
+        if is_late:
             self._dropped_at = now
         return is_late

@@ -1,4 +1,5 @@
-"""`DictCopy`, the base class of all copies of the dict."""
+"""`DictCopy`, the base class of all copies of the dict. It holds a process's state machine, its pending writes and
+reads, and its leases, locks and watches."""
 
 from __future__ import annotations
 
@@ -89,9 +90,9 @@ class StepEnd:
 # 1. Readers never see a copy that may be older than what they have seen before, as after a kill.
 # 2. After that, they wait until a leader has confirmed the copy. Otherwise a program would take a key that this node
 #    has missed for absent, and overwrite it.
-# 3. Without a leader, the copy falls back to what it has: when a reader waits and `PATIENCE` is over, or when a
-#    reader's own timeout ends. From then on, no reader waits. A new node that is connected to a majority waits three
-#    times as long.
+# 3. Without a leader, the copy falls back to what it has: when a reader is waiting and `LEADER_WAIT` has passed, or
+#    when a reader's own timeout ends. From then on, no reader waits. A new node that is connected to a majority waits
+#    three times as long.
 # 4. A reader whose timeout ends also falls back if there is a leader, unless the copy has never had the cluster's data.
 # 5. A copy that has fallen back notes what is read until it is confirmed, so that a write that is based on such a read
 #    can be refused (see `Operations`).
@@ -102,11 +103,12 @@ OF_PARENT = "it belongs to the process that this one was forked from"
 STUCK_POLL = 0.25
 """How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
 
-PATIENCE = 3.0
-"""For how many seconds after loading the first reads wait for a leader, or for `PATIENCE_ELECTIONS` if that is longer.
-Refused connections don't shorten this, because in a cold start some node is always the first."""
+LEADER_WAIT = 3.0
+"""How long the first reads wait for a leader after the copy is loaded, in seconds. `LEADER_WAIT_ELECTIONS` applies
+instead if it is longer. Refused connections don't shorten this, because in a cold start some node is always the
+first."""
 
-PATIENCE_ELECTIONS = 6
+LEADER_WAIT_ELECTIONS = 6
 """The same limit, in election timeouts."""
 
 FALLBACK_TIME = 10.0
@@ -189,13 +191,15 @@ class DictCopy(ABC):
         self._calls: deque[Call[Any]] = deque()
         self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
         self.is_readable = True
-        """Whether the copy may be read. False during the waits of rules 1 and 2."""
+        """Whether the copy may be read. False while it may be older than what readers have seen before, or waits for a
+        leader's confirmation."""
         self.is_unconfirmed = False
-        """Whether readers wait only for a leader's confirmation (rule 2), so that the copy could fall back."""
+        """Whether readers wait only for a leader's confirmation, so that the copy could fall back: show its data
+        without that confirmation."""
         self.unconfirmed_reads: UnconfirmedReads | None = None
-        """What the program has read so far (rule 5), or None once the copy is confirmed."""
-        self._patience = max(PATIENCE, PATIENCE_ELECTIONS * options.election_timeout)
-        self._patient_until = consensus.clock() + self._patience
+        """What the program has read from the unconfirmed copy, or None once the copy is confirmed."""
+        self._leader_wait = max(LEADER_WAIT, LEADER_WAIT_ELECTIONS * options.election_timeout)
+        self._leader_wait_until = consensus.clock() + self._leader_wait
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -222,7 +226,7 @@ class DictCopy(ABC):
         return call
 
     def forget_call(self, call: Call[Any]) -> None:
-        """Drop a call that may still be waiting until the copy may be read, because its caller has given up."""
+        """Drop a call that may still be waiting until the copy may be read, because its caller has stopped waiting."""
         with suppress(ValueError):
             self._held_calls.remove(call)
 
@@ -265,7 +269,8 @@ class DictCopy(ABC):
         """Whether this copy's node has never had the cluster's data. Unlike `lacks_data`, this includes a founder."""
 
     def request_fallback(self) -> bool:
-        """Have the copy fall back for a reader whose timeout has ended. Returns False if it may not (rules 1 and 4)."""
+        """Have the copy fall back for a reader whose timeout has ended. Returns False if it must not: it may be older
+        than what readers have seen before, or it has never had the cluster's data and a leader can send it."""
         if self.is_unconfirmed and not self._expects_data:
             self.call(self.fall_back)
             return True
@@ -274,7 +279,7 @@ class DictCopy(ABC):
     @property
     def expects_confirmation(self) -> bool:
         """Whether a leader may soon confirm the copy. A reader that can do without it should not make it fall back."""
-        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._end_of_patience())
+        return self.is_unconfirmed and (self.has_leader or self.consensus.clock() < self._end_of_leader_wait())
 
     @property
     def _expects_data(self) -> bool:
@@ -307,8 +312,8 @@ class DictCopy(ABC):
             raise_copy(self.failure)
 
     def check_readable_in_node_thread(self) -> None:
-        """A node's thread can't wait, so it reads an unconfirmed copy as it is. Raises `ReplidictError` if that would
-        break rule 1."""
+        """A node's thread can't wait, so it reads an unconfirmed copy as it is. Raises `ReplidictError` if the copy may
+        be older than what readers have seen before."""
         if not (self.is_unconfirmed or self.is_readable):
             raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
 
@@ -330,9 +335,9 @@ class DictCopy(ABC):
                 "again, or call wait_ready() with more time"
             )
         return ReadTimeout(
-            f"this node was killed, or lost power, and within {seconds:.3g} s no leader told it whether its copy is as "
-            f"new as what it showed before: check {self.needed}. A backup of this node, restored elsewhere, shows what "
-            "it surely has"
+            "this node was killed or lost power, so its copy may be older than what it has shown before, and no "
+            f"leader has brought it up to date within {seconds:.3g} s: check {self.needed}. To read it without a "
+            "leader, restore a backup of this node elsewhere"
         )
 
     @abstractmethod
@@ -484,7 +489,7 @@ class DictCopy(ABC):
         return None
 
     def pin(self, key: bytes) -> Callable[[], object]:
-        """Keep this encoded key in the copy, as of the next write, until the returned function is called."""
+        """Keep this encoded key in the copy, from the next write on, until the returned function is called."""
         return do_nothing
 
     def has_job(self, request: int) -> bool:
@@ -550,31 +555,32 @@ class DictCopy(ABC):
         self._release_calls()
 
     def show_when_confirmed(self, is_confirmed: bool) -> None:
-        """Call this in each step until the copy is confirmed, once it has passed rule 1."""
+        """Call this in each step until the copy is confirmed, once it is known to be no older than what readers have
+        seen before."""
         if is_confirmed:
             self.show_copy()
         if self.is_readable:
             return
         if not self.is_unconfirmed:  # however long loading took, the node now needs time to find a leader
-            self._patient_until = self.consensus.clock() + self._patience
+            self._leader_wait_until = self.consensus.clock() + self._leader_wait
             self.is_unconfirmed = True
         if self.consensus.clock() >= self.fallback_due():
             self.fall_back()
 
     def fallback_due(self) -> float:
-        """Return when the readers that are waiting now stop waiting for a leader (rule 3)."""
+        """Return when the readers that are waiting now stop waiting for a leader."""
         if self.is_unconfirmed and self._held_calls and not self.has_leader:
-            return self._end_of_patience()
+            return self._end_of_leader_wait()
         return inf
 
-    def _end_of_patience(self) -> float:
+    def _end_of_leader_wait(self) -> float:
         """Return the time until which the first reads wait for a leader."""
-        extra = 2 * self._patience if self._is_founding() else 0.0
-        return self._patient_until + extra
+        extra = 2 * self._leader_wait if self._is_bootstrapping() else 0.0
+        return self._leader_wait_until + extra
 
-    def _is_founding(self) -> bool:
-        """Whether a new node is connected to a majority. Founders wait for the absent ones (see `node.founder_check`),
-        and only then begin an election, so a reader needs the time for both."""
+    def _is_bootstrapping(self) -> bool:
+        """Whether a new node is connected to a majority. The first members of a cluster wait for the absent ones (see
+        `node.founder_check`), and only then begin an election, so a reader must wait for both."""
         if not self.is_new:
             return False
         connected, peers = self._count_peers()

@@ -52,7 +52,7 @@ CALLBACKS_WITHIN = 10.0
 waiting for something that the caller of `close` holds, such as a lock."""
 
 ELECTION_TIME = 1.0
-"""For how many seconds submitted writes and running work get to finish after Ctrl-C, although there is no leader."""
+"""After Ctrl-C, submitted writes and running work get this many seconds to finish even if there is no leader."""
 
 BACKLOG_BYTES = 32 * 1024 * 1024
 """How much memory unanswered writes may take."""
@@ -77,7 +77,7 @@ class _WriteFuture(Future[Any]):
     def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
         super().__init__()
         self._futures = futures
-        self._asked = False
+        self._asked = False  # whether the program has asked for the outcome
         self.set_running_or_notify_cancel()
         self.deadline = clock() + seconds
         self._seconds = seconds
@@ -85,8 +85,8 @@ class _WriteFuture(Future[Any]):
         self._dict = d  # keeps the dict open until the write is done
         self._answered = Latch()
         self.write: Write | None = Write(operation, size, self._on_answer, None, seconds)
-        self._outcomes: dict[str, object] = {}
-        self.told = False  # set right before the callbacks run
+        self._outcomes: dict[str, object] = {}  # at most one item; a dict, because `setdefault` is atomic
+        self.is_resolved = False  # set right before the callbacks run
 
     def _on_answer(self) -> None:
         self._answered.set()
@@ -118,14 +118,17 @@ class _WriteFuture(Future[Any]):
         return outcome
 
     def _wait(self, timeout: float | None) -> object:
+        """Wait for the write, and return its result or error. Raises `TimeoutError` if `timeout` ends before the
+        write's own timeout."""
         self._asked = True
         left = max(self.deadline - clock(), 0.0)
         if not self._outcomes and not self._answered.is_set:
             if self._process != process_id():
-                return OutcomeUnknown("the process that this one was forked from made this write, and gets its result")
+                return OutcomeUnknown("this write was made before a fork, so only the parent process gets its result")
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this future is not done")
-            if not self._answered.wait(left if timeout is None else min(left, timeout)) and clock() < self.deadline:
+            is_answered = self._answered.wait(left if timeout is None else min(left, timeout))
+            if not is_answered and clock() < self.deadline:
                 raise TimeoutError
         return self.settle()
 
@@ -135,15 +138,16 @@ class _WriteFuture(Future[Any]):
             self.settle()
 
     def await_while_led(self, at_least_until: float) -> None:
-        """Like `await_answer`, but give up as soon as there is no leader and that time has passed."""
+        """Like `await_answer`, but stop waiting as soon as there is no leader and the time `at_least_until` has
+        passed."""
         while clock() < self.deadline and (self._futures.copy.has_leader or clock() < at_least_until):
             if self._answered.wait(LEADER_POLL):
                 break
         self.settle()
 
     def settle(self) -> object:
-        """Return the write's result or error. If there is no answer yet, the first call gives up on the write, and
-        later calls return the same error."""
+        """Return the write's result or error. If there is no answer yet, the first call abandons the write, and later
+        calls return the same error."""
         write = self.write
         if write is None:
             return self._outcomes["it"]
@@ -160,7 +164,7 @@ class _WriteFuture(Future[Any]):
         self._dict = None
         return outcome
 
-    def tell(self) -> None:
+    def resolve(self) -> None:
         """Resolve the future. This also runs its callbacks."""
         outcome = self.settle()
         if isinstance(outcome, ReplidictError):
@@ -195,7 +199,7 @@ class Futures:
 
     def submit(self, operation: cmd.Operation, size: int, seconds: float, d: object) -> Future[Any]:
         """Submit an operation of about `size` bytes, and return its future. `seconds` is the timeout, which must be the
-        same in all calls (rule 2). The dict `d` stays open until the future is done.
+        same in all calls, so that futures expire in order. The dict `d` stays open until the future is done.
 
         The future can't be cancelled. It gets the result, or the error that `write` would raise. This method itself
         raises `NotCommitted` if no thread can be started, or the node's `failure` if the node has stopped.
@@ -224,12 +228,16 @@ class Futures:
         return future
 
     def _await_room(self, offset: int) -> None:
-        """Wait until enough of the writes before this offset are answered or have timed out (rule 3)."""
-        running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
-        if in_node_thread() or in_own_thread() or (running_loop is not None and running_loop() is not None):
+        """Wait until enough of the writes before this offset are answered or have timed out. This limits the memory
+        that unanswered writes take. Node threads, helper threads and event loops never wait."""
+        get_running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+        in_event_loop = get_running_loop is not None and get_running_loop() is not None
+        if in_node_thread() or in_own_thread() or in_event_loop:
             return
         earlier = self._under_way.copy()
-        if excess := bisect_right(earlier, offset + CHECK_BYTES - BACKLOG_BYTES, key=attrgetter("offset")):
+        must_be_answered_up_to = offset + CHECK_BYTES - BACKLOG_BYTES
+        excess = bisect_right(earlier, must_be_answered_up_to, key=attrgetter("offset"))
+        if excess:
             last = earlier[excess - 1]
             del earlier  # so that the others are freed as soon as they are resolved
             last.await_answer()
@@ -237,7 +245,7 @@ class Futures:
 
     def await_answers(self) -> None:
         """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""
-        futures = [future for future in self._under_way.copy() if not future.told]
+        futures = [future for future in self._under_way.copy() if not future.is_resolved]
         if futures and is_interrupted():
             at_least_until = clock() + ELECTION_TIME
             for future in futures:
@@ -267,6 +275,7 @@ class Futures:
         self._log_throttle.tick(clock())
 
     def _run(self) -> None:
+        """The thread's main function: resolve each future when its write is answered or times out."""
         while True:
             self._log_unchecked_errors()
             try:
@@ -285,7 +294,7 @@ class Futures:
         """Return how long to wait for the next answer, or None if no write is in flight."""
         self._idle = True
         under_way = self._under_way
-        while under_way and under_way[0].told:
+        while under_way and under_way[0].is_resolved:
             under_way.popleft()
         if not under_way:
             return None
@@ -300,10 +309,10 @@ class Futures:
 
     def _resolve(self, future: _WriteFuture) -> None:
         """Resolve a future. If one of its callbacks raises, the error is logged."""
-        if future.told:
+        if future.is_resolved:
             return
-        future.told = True
+        future.is_resolved = True
         try:
-            future.tell()
+            future.resolve()
         except BaseException:
             logger.exception("%s: a callback of a future failed", self.copy.consensus.address)

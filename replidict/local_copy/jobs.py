@@ -1,7 +1,7 @@
 """`JobRequest`: a request for a job, and the state of the attempt that follows. `LockRequests` sends it.
 
-A request from an outage may be granted on a lease that is overdue by then. The program never gets such a job. The job
-is given back before the lease is ended, so that no attempt is counted.
+A request that was made during an outage may be granted after its lease has run out. The program never gets such a job.
+The job is given back before the lease is ended, so that no attempt is counted.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from replidict.messages.effects import GivenJob, Standing
 from replidict.options import Seconds
 
 DROPPED = "the worker's Job object was garbage-collected before done() was called"
-"""The error of such a job."""
+"""The error that is stored with a job whose `Job` object was garbage-collected."""
 
 WORKERS_KEPT = 1000
-"""How many ids of workers a process remembers. A forgotten one costs one more try at a job that it can't decode."""
+"""How many worker ids a process remembers. A worker whose id was forgotten may once more get a job that it can't
+decode."""
 
 
 class JobSpec(NamedTuple):
@@ -79,7 +80,7 @@ class Ending(NamedTuple):
     error: str | None = None
     """Why the attempt did not succeed, if that is to be stored with the job."""
     rest_ms: int | None = None
-    """How long the job rests afterwards, or None for the default backoff."""
+    """How long the job waits before its next attempt, or None for the default backoff."""
     counts: bool = True
 
 
@@ -121,8 +122,8 @@ class JobRequest(LockRequest):
         self._planned = ending
 
     def pass_on(self, locks: LockRequests) -> None:
-        """Have a job that can't be decoded passed to another worker when it is given back. Later requests of this
-        worker say who they are, so that the job doesn't return to them."""
+        """Mark the job as one that this worker can't decode, so that another worker gets it once it is given back.
+        Later requests of this worker carry its id, so that the job doesn't return to it."""
         if len(locks.workers) >= WORKERS_KEPT:
             locks.workers.clear()
         self._passed_by = locks.workers.setdefault((self.name, self.spec.decoder), self.number)

@@ -157,7 +157,8 @@ def pairs_in_order(
 def _page(
     index: KeyIndex, view: FrozenView, prefix: str, after: str | None, limit: int | None, reverse: bool = False
 ) -> list[str] | None:
-    """Like `index.texts`, but return the keys that the view has (rule 2)."""
+    """Like `index.texts`, but return the keys as they were when the view began. The index keeps changing, so its answer
+    is corrected with the keys that have changed since. Returns None if the index can't answer."""
     asked = limit
     while (keys := index.texts(prefix, after, asked, reverse)) is not None:
         changed = view.changed_keys()
@@ -165,11 +166,12 @@ def _page(
         if not changed_here:
             return keys if asked == limit else keys[:limit]
         page = [key for key in keys if key not in changed_here]
-        if limit is None or len(keys) != asked or len(page) >= limit:
+        has_reached_end = len(keys) != asked
+        if limit is None or has_reached_end or len(page) >= limit:
             page += [key for key in changed_here if view.find(key) is not None]
             page.sort(reverse=reverse)
             return page[:limit]
-        asked = limit + 2 * len(changed_here)
+        asked = limit + 2 * len(changed_here)  # too few unchanged keys are left, so ask for more
     return None
 
 
@@ -213,8 +215,9 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item
 
 
 class FrozenPart(Mapping[Hashable, Item]):
-    """A large sub-dict as it was at one moment. Its first and its last key are at hand, so that a program can take the
-    items one by one. The others are listed when they are needed. That ends the view, which collects changes."""
+    """A large sub-dict as it was at one moment. Its first and last key are known at once, so that a program can cheaply
+    take the items one by one. The other keys are listed only when they are needed. That also releases the view, so that
+    it stops collecting changes."""
 
     def __init__(self, view: FrozenView, prefix: str, ends: Ends) -> None:
         self._view: FrozenView | None = view
@@ -224,7 +227,7 @@ class FrozenPart(Mapping[Hashable, Item]):
 
     def _list(self) -> dict[Hashable, Item]:
         if (view := self._view) is not None:
-            # The order has lost only keys that were removed after the view began. The view knows those, so ask it last.
+            # `order` lacks the keys that were removed after the view began. The view knows those, so ask it last.
             remaining = self._ends.order.keys.copy()
             changed = _changed_under(view, self._prefix)
             self._listed = _look_up(self._prefix, chain(remaining, changed), view.find)
@@ -270,12 +273,13 @@ class FrozenPart(Mapping[Hashable, Item]):
 
 
 def keys_containing(machine: StateMachine, prefix: str, text: str) -> list[str]:
-    """Return the str keys that begin with `prefix` and contain a rare `text`, in no particular order."""
+    """Return the str keys that begin with `prefix` and contain `text`, in no particular order. Few keys should contain
+    `text`."""
     return [key for key in _ask_index(machine, prefix, lambda index: index.containing(text)) if key.startswith(prefix)]
 
 
 def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Result | None]) -> Result:
-    """Put a quick question to the index, and repeat it if a key with this prefix has changed meanwhile."""
+    """Run a quick query on the index, and repeat it if a key with this prefix has changed meanwhile."""
 
     def read(index: KeyIndex, view: FrozenView) -> Result | None:
         found = ask(index)
@@ -287,7 +291,7 @@ def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Res
 def _with_view(
     machine: StateMachine, prefix: str, read: Callable[[KeyIndex, FrozenView], Result | None], *, hide: bool = True
 ) -> Result:
-    """Call `read` with the key index and a view of the dict (rule 2). `read` returns None to ask for another attempt.
+    """Call `read` with the key index and a frozen view of the dict. `read` returns None to ask for another attempt.
     After `TRIES` attempts, fall back to a copy of the keys that begin with `prefix`, with a temporary index."""
     for _ in range(TRIES):
         index = _index(machine)

@@ -20,8 +20,9 @@ Rules:
 7. If a lease in use expires, that is logged. If a pause of this process is the cause, the log and the errors say so.
 8. A renewal and its answer may be stuck behind large values on their way to and from the node's process. So if the
    answer is overdue, the node is also asked to renew the leases itself. A repeated renewal does no harm.
-9. A twin of this process may be using a lease from an earlier era (see `client.eras`). The locks that are on such a
-   lease keep it, but new ones get another. Once it is idle, it is left to expire, and is never revoked.
+9. If this process's memory may have been restored from a snapshot, a twin (a clone of the process) may be using the
+   same leases (see `client.eras`). Existing locks keep such a lease, but new locks get a new one. Once the old lease is
+   idle, it is left to expire, and is never revoked.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ RENEW_AFTER = 1 / 3
 """The fraction of its ttl after which a lease is renewed."""
 
 OVERDUE_AFTER = 0.1
-"""The fraction of its ttl after which the renewal of a lease is overdue (rule 8)."""
+"""The fraction of its ttl after which the renewal of a lease is overdue, so that the node is asked to renew it
+directly."""
 
 REPEATED = (OutcomeUnknown, EncodingError)
 """Releasing a lock or lease is retried after these errors. `EncodingError` means that the batch was too large."""
@@ -90,7 +92,7 @@ class HeldLease:
     def __init__(self, lease: int, ttl: float, users: Users, era: object = None) -> None:
         self.id = lease
         self.era = era
-        """The era in which the lease was requested (rule 9)."""
+        """What `Eras.current` returned when the lease was requested. Once that changes, a clone may share the lease."""
         self.ttl = ttl
         self.users = users
         self.count_from(-inf)
@@ -116,7 +118,8 @@ class HeldLease:
         on this machine's clock."""
         self.counts_from = sent
         self.until = sent + self.ttl * (1 - CLOCK_DRIFT)
-        """When the lease is considered lost (rule 2)."""
+        """When the lease is considered lost. That is before its ttl is over, because the cluster's clock may be
+        faster."""
         self.renewal = sent + self.ttl * RENEW_AFTER
         """When the lease should be renewed. Only a lease with users is renewed."""
 
@@ -137,7 +140,7 @@ class HeldLeases:
         self._shared: dict[float, HeldLease] = {}  # the leases for locks, by ttl
         first = consensus.rng.getrandbits(62)
         self.ids = range(first, first + IDS)
-        """The range from which this process takes its lease ids (rule 6)."""
+        """The range from which this process takes its lease ids. By it, a restarted node recognizes them."""
         self._next_id: Callable[[], int] = count(first).__next__
         self._era: Callable[[], object] = do_nothing
         self._dead: list[range] = []  # the ranges of the processes that are known to be dead
@@ -146,7 +149,7 @@ class HeldLeases:
         self._closing = False
         self._renewing = False
         self.renew_directly: Callable[[list[int], float], None] | None = None
-        """If the node is in another process: asks it to renew leases, at the given time (rule 8)."""
+        """If the node is in another process: asks it to renew leases itself. Takes their ids and the current time."""
         self._asked_at = -inf  # when a renewal was last sent, either way
         self.due = inf
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
@@ -154,7 +157,8 @@ class HeldLeases:
         """Set when a lease gains a user and now needs renewing before `due`. Any thread may set it."""
 
     def expect_twins(self, era: Callable[[], object]) -> None:
-        """Follow rule 9, and draw each id anew instead of counting. `era` returns the present era."""
+        """Prepare for clones of this process: draw lease ids at random instead of counting, and stop reusing a lease
+        once `era` returns another object than when the lease was requested (see `client.eras`)."""
         self._era = era
         self._next_id = partial(self._consensus.rng.getrandbits, 62)
 
@@ -203,26 +207,28 @@ class HeldLeases:
             raise
         return lease, write
 
-    def for_lock(self, ttl: float, number: int, tell: Callable[[str], object]) -> HeldLease:
+    def for_lock(self, ttl: float, number: int, on_lost: Callable[[str], object]) -> HeldLease:
         """Return a lease for the lock request with this number. All locks with the same ttl share a lease. Call
         `drop_user` when the lock is released.
 
-        If the lease is lost before the lock is released, `tell` is called once with the reason, perhaps even during
+        If the lease is lost before the lock is released, `on_lost` is called once with the reason, perhaps even during
         this call. The lease may not have been granted yet when this method returns, but the request for it is queued
         ahead of all later writes.
         """
         lease = self._shared.get(ttl)
+        # Reuse the lease if no clone of this process may share it, and it is in use or was renewed recently.
         if (
             lease is not None
             and lease.era is self._era()
             and (lease.users or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * ttl)
         ):
-            lease.users[number] = tell
+            lease.users[number] = on_lost
+            # If another thread is marking the lease as lost, whoever pops the callback is responsible for it.
             if not lease.why or lease.users.pop(number, None) is None:
                 if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
                     self.changed = True
                 return lease
-        lease, _ = self.ask(ttl, users={number: tell})
+        lease, _ = self.ask(ttl, users={number: on_lost})
         self._shared[ttl] = lease
         return lease
 
@@ -251,10 +257,10 @@ class HeldLeases:
             self._shared.pop(lease.ttl, None)
         while True:
             try:
-                _, tell = lease.users.popitem()
+                _, on_lost = lease.users.popitem()
             except KeyError:
                 return True
-            tell(why)
+            on_lost(why)
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
@@ -288,8 +294,8 @@ class HeldLeases:
         )
 
     def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:
-        """Handle a lease that this process has lost against its will (rule 7). `why` is the reason, unless a pause is.
-        `revoke` is False if the log has already ended the lease."""
+        """Mark a lease as lost although this process has not ended it, and log that. `why` is the reason, unless this
+        process was paused. `revoke` is False if the log has already ended the lease."""
         reason = _why(lease, why)
         has_keys = OWNER in lease.users
         is_left_to_twins = self._is_left_to_twins(lease)
@@ -305,7 +311,7 @@ class HeldLeases:
                 logger.warning("the lease %d of %g s is lost, and so are its keys: %s", lease.id, lease.ttl, reason)
 
     def _is_left_to_twins(self, lease: HeldLease) -> bool:
-        """Whether a lease must not be revoked (rule 9)."""
+        """Whether an idle lease must not be revoked, because a clone of this process may be using it."""
         return not lease.users and lease.era is not self._era()
 
     def result_of(self, write: Write) -> cmd.Result:
@@ -317,7 +323,7 @@ class HeldLeases:
             raise type(error)(f"{error}{self.recent_loss()}") from None
 
     def recent_loss(self) -> str:
-        """Return a sentence to append to an error, if a pause has recently cost this process a lease (rule 7)."""
+        """Return a sentence to append to an error, if a pause has recently cost this process a lease."""
         self.end_overdue()  # right after a pause, the node's thread may not have noticed yet
         at, reason = self._lost_to_pause
         ago = self._consensus.clock() - at
@@ -333,15 +339,16 @@ class HeldLeases:
             self.expire_if_overdue(lease)
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
-        """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node
-        has stopped."""
-        piece = leases[:PIECE]
+        """End the leases with these ids, in batches. `done` is called when they have all ended, or when the node has
+        stopped."""
+        batch = leases[:PIECE]
         rest = leases[PIECE:]
-        self.submit_until_applied(cmd.EndLeases(piece), (lambda: self.end(rest, done)) if rest else done)
+        then = partial(self.end, rest, done) if rest else done
+        self.submit_until_applied(cmd.EndLeases(batch), then)
 
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> None:
-        """Submit an operation, and retry until it is applied (rule 4). `done` is called when it is applied, or when the
-        node has stopped."""
+        """Submit an operation, and retry until it is applied. `done` is called when it is applied, or when the node has
+        stopped."""
 
         def answered() -> None:
             is_unfinished = isinstance(operation, cmd.EndLeases) and write.error is None and write.result is None
@@ -396,18 +403,19 @@ class HeldLeases:
         if renewal <= now and not self._renewing:
             self._renew(living, now)
         if self._renewing:
-            renewal = self._hurry(living, renewal, now)
+            renewal = self._renew_if_overdue(living, renewal, now)
         self.due = min([renewal, *(lease.until for lease in granted if now < lease.until)])
 
-    def _hurry(self, leases: list[HeldLease], renewal: float, now: float) -> float:
-        """Have the node renew the leases if their `renewal` is overdue (rule 8). Returns when to check again."""
+    def _renew_if_overdue(self, leases: list[HeldLease], renewal: float, now: float) -> float:
+        """If the answer to a renewal is overdue, ask the node to renew the leases itself: the renewal may be stuck
+        behind large values. `renewal` is when it was due. Returns when to check again."""
         if self.renew_directly is None or not leases:
             return inf
-        patience = OVERDUE_AFTER * min(lease.ttl for lease in leases)
-        if now >= max(renewal, self._asked_at + patience):
+        timeout = OVERDUE_AFTER * min(lease.ttl for lease in leases)
+        if now >= max(renewal, self._asked_at + timeout):
             self._asked_at = now
             self.renew_directly([lease.id for lease in leases], now)
-        return max(renewal, self._asked_at + patience)
+        return max(renewal, self._asked_at + timeout)
 
     def on_renewed(self, leases: list[int], sent: float) -> None:
         """Extend the leases that the node has renewed itself. `sent` is the time at which it was asked to."""
@@ -416,6 +424,8 @@ class HeldLeases:
                 self.acknowledged(lease, sent)
 
     def _renew(self, leases: list[HeldLease], sent: float) -> None:
+        """Submit one write that renews these leases. `sent` is the current time, from which their ttl then counts."""
+
         def answered() -> None:
             self._renewing = False
             self.due = -inf
@@ -456,11 +466,13 @@ class HeldLeases:
         self._end_dead(self._machine.coordination.leases.open)
 
     def end_leases_of(self, dead: list[range]) -> None:
-        """End the leases with ids in these ranges, including those that later log entries open (rule 6)."""
+        """End the leases with ids in these ranges, including those that later log entries open. They belong to this
+        node's previous processes."""
         self._dead = dead
         self._end_dead(self._machine.coordination.leases.open)
 
     def _end_dead(self, leases: Iterable[int]) -> None:
+        """End those of these leases that belong to a dead process, are still open, and are not being ended yet."""
         dead = sorted(
             lease
             for lease in leases

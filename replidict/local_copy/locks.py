@@ -172,7 +172,7 @@ class LockRequest:
         return self.name
 
     def learn(self, standing: Standing, leases: HeldLeases) -> None:
-        """React to the details of the request's standing."""
+        """Called with what the state machine says about this request, before the request's state is updated."""
 
     def on_answer(self, leases: HeldLeases) -> None:
         """Called before the cluster's answer is read."""
@@ -185,11 +185,14 @@ class LockRequest:
 
 
 def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> Standing:
-    """Return the standing of a request for a lock or, if `lock_name` is None, for a job."""
+    """Look up whether a request is granted, is waiting or has ended. It is a request for a lock or, if `lock_name` is
+    None, for a job."""
     if lock_name is not None:
         lock = machine.coordination.locks.by_name.get(lock_name)
         ticket = None if lock is None else lock.holders.get(request)
-        return Standing(request, None if ticket is None else ticket.token, lock is not None and request in lock.queue)
+        token = None if ticket is None else ticket.token
+        waits = lock is not None and request in lock.queue
+        return Standing(request, token, waits)
     queues = machine.coordination.queues
     position = queues.held.get(request)
     if position is None:
@@ -287,7 +290,8 @@ class LockRequests:
         return [(request.number, request.lock_name) for request in list(self._requests.values())]
 
     def withdraw(self, request: LockRequest) -> None:
-        """Withdraw a request, whatever its state (rule 2)."""
+        """Withdraw a request, whatever its state: drop it if it was never sent, and otherwise leave the queue or
+        release the lock."""
         if request.number in self._requests:
             request.over = True
             if not self._proposals.recall(getattr(request, "asked", None)):  # missing if `ask` was interrupted
@@ -334,7 +338,7 @@ class LockRequests:
         """Log that a release was not applied within `seconds`."""
         logger.warning(
             "the %s %r is not released yet, because %s. It will be released as soon as possible. If this process ends "
-            "before, it stays held until its ttl is over",
+            "first, it stays held until its ttl is over",
             request.what,
             request.name,
             blame_pause(seconds, "timeout=") or "no majority could be reached",
@@ -417,11 +421,13 @@ class LockRequests:
                 self.withdraw(request)
 
     def _answered(self, request: LockRequest) -> None:
+        """Handle the cluster's answer to a request, and wake its caller. The result is False if the request is refused,
+        None if it must wait, and otherwise its token."""
         write = request.asked
         write.done = do_nothing  # breaks a reference cycle
         request.on_answer(self._leases)
         if request.over or request.answer is not ASKED:
-            return  # the caller has given up
+            return  # the caller has withdrawn it
         try:
             result = result_of(write)
         except ReplidictError as error:

@@ -43,8 +43,10 @@ class Waker:
 
     def __init__(self) -> None:
         self.sleeping = False
+        """Whether the node's thread is in `poll`, or about to enter it. Only then must `wake` write to the pipe."""
         self.woken = False
-        self._ends: tuple[PipeEnd, PipeEnd] | None = None
+        """Whether the last `poll` has found the pipe readable."""
+        self._ends: tuple[PipeEnd, PipeEnd] | None = None  # the reading end and the writing end
 
     def listen(self, poller: Poller) -> None:
         """Open the pipe, and register it with the poller."""
@@ -55,7 +57,8 @@ class Waker:
         self.woken = True
 
     def drain(self) -> None:
-        """Empty the pipe. This comes after the step for which the thread was woken, so that it delays no write."""
+        """Empty the pipe. Call this after the step for which the thread was woken, so that the system call delays no
+        write."""
         self.woken = False
         if self._ends is not None:
             self._ends[0].read()
@@ -132,27 +135,33 @@ class CopyThread(OwnThread):
         self._abandoned = True
 
     def _run_node(self) -> None:
+        """The thread's main function: run the node until it is closed or fails, and then clean up."""
         self.sample = sampler()
         on_long_work.set(self._copy.keep_alive)
-        with node_thread(), using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext():
+        fork_guard = using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext()
+        with node_thread(), fork_guard:
             try:
                 failure = self._step_until_it_ends()
             except BaseException as error:  # noqa: BLE001 -- including SystemExit, or the thread would end unnoticed
-                failure = _internal(error)
+                failure = _internal_error(error)
             while self._abandoned:  # never end this thread in a forked child, where `threading` doesn't know about it
                 time.sleep(3600)
             self._waker.sleeping = False
             self._copy.gil.close()
             try:
-                with ExitStack() as ends:
-                    ends.callback(self._copy.stop, failure)
+                with ExitStack() as cleanup:  # stops the copy even if `_ending` raises
+                    cleanup.callback(self._copy.stop, failure)
                     self._ending(failure)
             except BaseException:
-                logger.exception("%s: could not let go of everything", self._copy.consensus.address)
+                logger.exception(
+                    "%s: an error occurred while this node was releasing its files and sockets",
+                    self._copy.consensus.address,
+                )
             finally:
                 self._ended()
 
     def _step_until_it_ends(self) -> ReplidictError:
+        """Run the node's steps until it is closed or fails. Returns the error that all calls raise from then on."""
         consensus = self._copy.consensus
         try:
             while not (self.stopping or self._abandoned):
@@ -161,16 +170,18 @@ class CopyThread(OwnThread):
                 except FilesLostError as error:
                     self._copy.become_read_only(str(error))
         except (StorageError, RemovedError, AccessDenied) as error:
-            failure = self._reason(error)
+            failure = self._root_cause(error)
             logger.error("%s: this node has stopped: %s", consensus.address, failure)
             return failure
         except BaseException as error:
             if not self._abandoned:
                 logger.exception("%s: this node has stopped because of an internal error", consensus.address)
-            return _internal(error)
+            return _internal_error(error)
         return ClosedError("this ReplicatedDict is closed: open another one")
 
     def _step_until_stopped(self) -> None:
+        """The node's event loop: sleep until a message arrives, a caller wakes the thread or a timer is due, and then
+        run a step. Between steps, let the `GilMonitor` do its work, and check the node's directory."""
         copy = self._copy
         waker = self._waker
         gil = self._copy.gil
@@ -182,12 +193,13 @@ class CopyThread(OwnThread):
             waker.sleeping = True
             pause_for_fork()
             due = copy.idle_until()
+            # Sleep until the next timer, but for at most `LONGEST_PAUSE`. An overdue timer gives a timeout of 0.
             poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
             if self._abandoned:
                 break
             waker.sleeping = False
             if waker.woken or copy.is_due(due):
-                if gil.is_busy:  # this step already has to wait for the GIL
+                if gil.is_busy:  # other threads hog the GIL, so report new calls before this step has to wait for it
                     self._note_calls()
                 copy.step()
             if waker.woken:
@@ -202,15 +214,16 @@ class CopyThread(OwnThread):
                 check_at = began + throttled_interval(CHECK_EVERY, clock() - began)
 
     def _note_calls(self) -> None:
+        """Report to the `GilMonitor` if the program has made a write or a linearizable read since the last time."""
         if self._copy.has_new_calls():
             self._copy.gil.on_call(clock())
 
-    def _reason(self, error: ReplidictError) -> ReplidictError:
+    def _root_cause(self, error: ReplidictError) -> ReplidictError:
         """Return the root cause of the node's failure. An apparent disk error may have been caused by another process
         that uses the same files."""
         try:
             for _ in range(2):  # if another process has taken over the lock file, only the second call raises an error
-                with suppress(FilesLostError):  # its text is that of a node that keeps running
+                with suppress(FilesLostError):  # its message says that the node keeps running
                     self._check()
         except StorageError as other:
             other.__cause__ = error
@@ -218,7 +231,7 @@ class CopyThread(OwnThread):
         return error
 
 
-def _internal(error: BaseException) -> StorageError:
-    return StorageError(
-        f"this node has stopped because of an internal error: {type(error).__name__}: {error}".removesuffix(": ")
-    )
+def _internal_error(error: BaseException) -> StorageError:
+    """Return the error that calls raise after an unexpected exception has stopped the node."""
+    text = f"this node has stopped because of an internal error: {type(error).__name__}: {error}"
+    return StorageError(text.removesuffix(": "))  # the exception may have no message

@@ -49,7 +49,7 @@ class StopCallbacks:
         self._callbacks.append(callback)
         self._begin()
 
-    def tell(self, failure: ReplidictError) -> None:
+    def report(self, failure: ReplidictError) -> None:
         """Call the callbacks with the error that stopped the node. Does nothing if the node was closed."""
         if type(failure) is not ClosedError:
             self._failure = failure
@@ -143,7 +143,7 @@ class ThreadRunner:
     """Further threads, which run as long as the copy does."""
 
     def _watch(self) -> None:
-        """Do what the copy's thread can't do while it is held up (rule 3)."""
+        """End the leases that were not renewed in time. The copy's thread can't do that while it is held up."""
         self.copy.leases.end_overdue()
 
     def _periodic_check(self) -> None:
@@ -164,7 +164,7 @@ class ThreadRunner:
         if self.closes_later:
             self._log_writer.finish()
         if self.copy.failure is not None:
-            self.stop_callbacks.tell(self.copy.failure)
+            self.stop_callbacks.report(self.copy.failure)
 
     def _release(self) -> None:
         """Release whatever else the copy's thread has used."""
@@ -218,7 +218,7 @@ class ThreadRunner:
             self._log_writer.finish()
 
     def _await_stop(self) -> bool:
-        """Wait until the copy has stopped. Returns False if this runner gives up waiting."""
+        """Wait until the copy has stopped. Returns False if the wait has timed out."""
         return self._thread.join()
 
     def _after_stop(self, has_stopped: bool) -> None:
@@ -239,7 +239,7 @@ class ThreadRunner:
     # -- forking ------------------------------------------------------------------------------------------------------
 
     def after_fork(self) -> None:
-        """Let go of the parent's threads in a forked child. The child has only one thread, so this must not wait."""
+        """Abandon the parent's threads in a forked child. The child has only one thread, so this must not wait."""
         _runners.discard(self)
         self._to_start.clear()
         self._thread.abandon()

@@ -117,7 +117,8 @@ class Statistics:
         first of these writes was queued."""
         now = self._clock()
         took = self._current(now).took
-        share, doublings = frexp(now - since or 1e-6)  # now - since == share * 2 ** doublings, and 0.5 <= share < 1
+        # The bucket is logarithmic: latency == share * 2 ** doublings, where 0.5 <= share < 1.
+        share, doublings = frexp(now - since or 1e-6)
         step = _STEPS * doublings + int(2 * _STEPS * share) - _STEPS
         took[step] = took.get(step, 0) + writes
 

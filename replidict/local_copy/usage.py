@@ -7,7 +7,7 @@ Rules:
    spread by hash over many buckets. Each bucket is added up and sorted by itself, and then all are merged.
 2. Keys and values are from one moment. Whether a key has a ttl or is a job is looked up when the key is counted.
 
-The dict keeps no totals by prefix, so writes pay nothing for this. The thread that counts often gives up the GIL.
+The dict keeps no totals by prefix, so writes pay nothing for this. The thread that counts often releases the GIL.
 `python -m benchmarks usage` measures what it does to writes.
 """
 
@@ -34,11 +34,11 @@ from replidict.runtime.long_work import in_parts
 Element = TypeVar("Element")
 
 TURN = 0.0003
-"""After how many seconds other threads get the GIL, which a write needs many times. A fixed number of keys would take
-longer on a slow machine, where the leader would then count as busy, and hand over."""
+"""How long counting may hold the GIL at a time, in seconds. A write needs the GIL many times. The limit is a time, not
+a number of keys, because on a slow machine the leader would otherwise count as busy and hand over its leadership."""
 
 LISTED_MAX = 10_000
-"""The most keys that are found through the index, which holds the GIL meanwhile."""
+"""At most this many keys are looked up through the index, because that holds the GIL."""
 
 KEYS_PER_BUCKET = 500
 GROUPS_PER_BLOCK = 16
@@ -59,16 +59,18 @@ _decode_lines = msgspec.json.Decoder(_Group).decode_lines
 
 
 def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
-    """Answer the query. With `only`, count just the keys with these prefixes, which must be under the query's."""
+    """Add up the keys and their sizes by prefix, largest first. With `only`, count just the keys with these prefixes,
+    which must be under the query's."""
     under = unpack_text(query.prefix)
     items = _items_to_count(machine, under)
     buckets = [bytearray() for _ in range(len(items) // KEYS_PER_BUCKET + 1)]
     for group in _count(machine, items, under, only):
         buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
-    del items  # until now, each write has had to keep the old value
-    runs = []
+    del items  # while this view of the dict exists, each write must keep the old value for it
+    runs = []  # the sorted groups of each bucket
     for bucket in _sharing_gil(filter(None, buckets)):
-        runs.append(_packed(sorted(_add_up(_decode_lines(bucket)))[: query.limit]))
+        totals = _add_up(_decode_lines(bucket))
+        runs.append(_packed(sorted(totals)[: query.limit]))
         bucket.clear()
     groups = _sharing_gil(islice(heapq.merge(*runs), query.limit))
     parts = in_parts(groups, lambda _: 1, GROUPS_PER_ROW)
@@ -92,7 +94,8 @@ def groups_in(answer: Answer) -> Iterator[tuple[str, int, int]]:
 def _count(
     machine: StateMachine, items: Mapping[Hashable, Item], under: str, only: tuple[str, ...] | None
 ) -> Iterator[_Group]:
-    """Yield subtotals. If there are many prefixes, each may have several."""
+    """Count the items by their next path segment after `under`, and yield subtotals. If there are many prefixes, one
+    prefix may get several subtotals."""
     weigh_key, expiry_bytes = machine.weights
     expiring = machine.coordination.leases.expiring
     jobs = machine.coordination.queues.jobs
@@ -139,7 +142,7 @@ def _sharing_gil(elements: Iterable[Element]) -> Iterator[Element]:
 
 
 def _packed(groups: list[_Group]) -> Iterator[_Group]:
-    """Return an iterator that keeps the groups encoded until they are due."""
+    """Return an iterator that keeps the groups encoded until they are read."""
     starts = range(0, len(groups), GROUPS_PER_BLOCK)
     blocks = [msgspec.msgpack.encode(groups[start : start + GROUPS_PER_BLOCK]) for start in starts]
     return chain.from_iterable(map(_decode_groups, blocks))

@@ -1,4 +1,5 @@
-"""How callers wait for a node. Each wait is written once, as a generator that threads and coroutines both run.
+"""How callers wait for a node, for instance for the result of a write. Each kind of wait is written once, as a
+generator that yields timeouts, so that the blocking API and the async API can share it.
 
 Rules:
 
@@ -49,13 +50,14 @@ Returned = TypeVar("Returned")
 Arguments = TypeVarTuple("Arguments")
 
 Steps: TypeAlias = Generator[float | None, bool, Returned]
-"""A generator that yields timeouts, and learns whether it was woken (rule 1)."""
+"""A generator that waits. It yields a timeout in seconds, or None for no limit, and is then sent whether it was woken
+before that timeout."""
 
 ANSWER_TIME = 1.0
-"""A node or a cluster that works may need this many seconds to answer a request."""
+"""How long even a healthy node or cluster may need to answer a request, in seconds."""
 
 LEADER_POLL = 0.05
-"""How often an interrupted caller checks whether there still is a leader, in seconds (rule 5)."""
+"""How often an interrupted caller checks whether there still is a leader, in seconds."""
 
 on_write: ContextVar[Callable[[DictCopy, Prepared], object] | None] = ContextVar("replidict.on_write", default=None)
 """A function that is called before each write that this thread or task waits for. A transaction's body sets it, to
@@ -63,10 +65,12 @@ notice writes that bypass the transaction."""
 
 acting_for: ContextVar[str | None] = ContextVar("replidict.acting_for", default=None)
 """The id of an access token while this thread or task handles a request of its holder. The state machine applies the
-writes of such a request only if the token allows them, and is still valid."""
+writes of such a request only if the token is still valid and allows them."""
 
 
 def _as_token(prepared: Prepared, token_id: str) -> Prepared:
+    """Wrap a write so that the state machine checks it against an access token."""
+
     def wrapped(operation: cmd.Operation) -> cmd.AsToken:
         assert not isinstance(operation, cmd.AsToken)
         return cmd.AsToken(token_id, operation)
@@ -88,7 +92,8 @@ class Waiter(ABC):
 
     @abstractmethod
     def _interrupted(self, write: Write, seconds: float) -> None:
-        """Handle a write whose caller was interrupted or cancelled (rule 3). `seconds` is the write's timeout."""
+        """Handle a write whose caller was interrupted or cancelled: drop it, or leave it pending. `seconds` is the
+        write's timeout."""
 
     def write(self, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
         """Submit a write, and return its result. Raises `NotCommitted` or `OutcomeUnknown` if there is no result within
@@ -98,8 +103,8 @@ class Waiter(ABC):
             raise_copy(copy.failure)
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "this write was not sent and will not be applied")
-        if (notice := on_write.get()) is not None:
-            notice(copy, prepared)
+        if (before_write := on_write.get()) is not None:
+            before_write(copy, prepared)
         if (token_id := acting_for.get()) is not None:
             prepared = _as_token(prepared, token_id)
         write = Write(prepared.operation, prepared.size, self.wake, prepared.before, seconds)
@@ -107,13 +112,13 @@ class Waiter(ABC):
         try:
             copy.proposals.submit(write)
             woken = yield seconds
-            while woken and not write.answered:
+            while woken and not write.answered:  # the wake-up was left over from an earlier wait
                 woken = yield max(deadline - copy.clock(), 0.0)
         except BaseException:
             self._interrupted(write, seconds)
             raise
         if not woken:
-            error = given_up(copy, write, seconds)
+            error = given_up(copy, write, seconds)  # also abandons the write
             if isinstance(error, NotCommitted) or not write.answered:
                 raise error
             # The answer arrived at the last moment, so return it after all.
@@ -134,11 +139,7 @@ class Waiter(ABC):
                 while woken and not read.answered:
                     woken = yield max(deadline - copy.clock(), 0.0)
                 if not read.answered:
-                    if read.cluster_ms:
-                        raise still_expiring(seconds)
-                    if copy.is_readable or copy.is_unconfirmed or not seconds:
-                        raise not_current(copy, seconds)
-                    raise copy.copy_timeout(seconds)
+                    raise _read_timeout(copy, read, seconds)
             finally:
                 read.abandoned = True
             if read.error is not None:
@@ -147,13 +148,17 @@ class Waiter(ABC):
             yield from self.until_readable(max(deadline - copy.clock(), 0.0))
 
     def ask(self, query: Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
-        """Send a query to the node of a partial copy, and return the answer. A full copy needs no time for a plain
-        read, so without any time, a node that seems to work still gets `ANSWER_TIME`."""
+        """Send a query to the node of a partial copy, and return the answer.
+
+        On a full copy, a plain read succeeds even with a timeout of 0. So that it does here too, it then gets
+        `ANSWER_TIME`, provided that the node seems to work.
+        """
         if in_node_thread():
-            raise waits_for_itself(ReplidictError, "this process doesn't copy what was to be read")
-        if (reads := self.copy.unconfirmed_reads) is not None and isinstance(query, Find):
+            raise waits_for_itself(ReplidictError, "this process has no copy of the requested keys")
+        unconfirmed_reads = self.copy.unconfirmed_reads
+        if unconfirmed_reads is not None and isinstance(query, Find):
             for key in canonical_keys(query.keys):
-                reads.note_key(key)
+                unconfirmed_reads.note_key(key)
         read = QueryRead(self.wake, query, linearizable)
         if linearizable:
             submit_read(self.copy, read, seconds)
@@ -164,25 +169,26 @@ class Waiter(ABC):
         return (yield from answer_of(self.copy, read, seconds))
 
     def until_readable(self, seconds: float) -> Steps[None]:
-        """Wait until the node's copy can be read, for at most `seconds`. Raises the same errors as
-        `DictCopy.await_copy`, with which plain reads block."""
+        """Wait until the node's copy can be read, for at most `seconds`. This is the generator form of
+        `DictCopy.await_copy`, and raises the same errors."""
         copy = self.copy
         if not copy.is_readable:
             if in_node_thread():
                 copy.check_readable_in_node_thread()
                 return
-            shown = Pending(self)
-            with copy.awaiting_copy(shown.finish):
-                is_shown = yield from shown.wait(seconds)
-                if not is_shown and seconds < inf and copy.request_fallback():
-                    is_shown = yield from shown.wait(FALLBACK_TIME)
-                if not is_shown:
+            readable = Pending(self)
+            with copy.awaiting_copy(readable.finish):
+                is_readable = yield from readable.wait(seconds)
+                if not is_readable and seconds < inf and copy.request_fallback():
+                    is_readable = yield from readable.wait(FALLBACK_TIME)
+                if not is_readable:
                     raise copy.copy_timeout(seconds)
         if copy.failure is not None:
             raise_copy(copy.failure)
 
     def before_read(self, seconds: float, linearizable: bool) -> Steps[None]:
-        """Like `until_readable`, but the copy never falls back for a linearizable read, which could not use it."""
+        """Like `until_readable`, but a linearizable read never makes the copy fall back to unconfirmed data, because it
+        could not use that data."""
         if linearizable and not self.copy.is_readable:
             return self.read_barrier(seconds)
         return self.until_readable(seconds)
@@ -204,32 +210,47 @@ class Waiter(ABC):
             ) from error
 
 
+def _read_timeout(copy: DictCopy, read: Read, seconds: float) -> ReplidictError:
+    """Return the error for a linearizable read that has timed out, depending on what it was waiting for."""
+    if read.cluster_ms:
+        return still_expiring(seconds)
+    if copy.is_readable or copy.is_unconfirmed or not seconds:
+        return not_current(copy, seconds)
+    return copy.copy_timeout(seconds)
+
+
 def answer_of(copy: DictCopy, read: QueryRead, seconds: float) -> Steps[Answer]:
-    """Wait for the answer to a query. Raises `ReadTimeout` if nothing of it arrives for `seconds`."""
+    """Wait for the answer to a query. Raises `ReadTimeout` if no part of it arrives for `seconds`."""
     deadline = copy.clock() + seconds
-    rows = 0
+    rows_received = 0
     try:
         while not read.answered:
-            if (yield max(deadline - copy.clock(), 0.0)) or read.answered:
+            woken = yield max(deadline - copy.clock(), 0.0)
+            if woken or read.answered:
                 continue
-            if len(read.rows) == rows:
-                raise (not_current if read.linearizable else not_answered)(copy, seconds)
-            deadline = copy.clock() + seconds
-            rows = len(read.rows)
+            if len(read.rows) == rows_received:
+                timeout_error = not_current if read.linearizable else not_answered
+                raise timeout_error(copy, seconds)
+            deadline = copy.clock() + seconds  # more rows have arrived, so the timeout starts again
+            rows_received = len(read.rows)
     finally:
         read.abandoned = True
     return read.take()
 
 
 def while_led(copy: DictCopy, steps: Steps[Returned]) -> Steps[Returned]:
-    """Run a generator, but let each of its waits time out as soon as there is no leader (rule 5)."""
+    """Run a generator, but let each of its waits time out as soon as there is no leader. This is for cleaning up after
+    Ctrl-C or a cancellation, which must not hang during an outage."""
     with closing(steps):
         try:
             seconds = next(steps)
             while True:
                 deadline = inf if seconds is None else copy.clock() + seconds
                 woken = False
-                while not woken and copy.has_leader and (left := deadline - copy.clock()) > 0:
+                while not woken and copy.has_leader:
+                    left = deadline - copy.clock()
+                    if left <= 0:
+                        break
                     woken = yield min(left, LEADER_POLL)
                 seconds = steps.send(woken)
         except StopIteration as end:
@@ -237,7 +258,7 @@ def while_led(copy: DictCopy, steps: Steps[Returned]) -> Steps[Returned]:
 
 
 class Pending:
-    """Something that a waiter expects to happen once. Pass `finish` to the node as a callback."""
+    """An event that a waiter waits for, and that happens once. Pass `finish` to the node as a callback."""
 
     __slots__ = ("_finished", "_waiter")
 
@@ -254,12 +275,15 @@ class Pending:
         """Wait until `finish` is called, and return True. Returns False after `seconds`, which may be infinite."""
         clock = self._waiter.copy.clock
         deadline = clock() + seconds
-        while (yield None if seconds == inf else seconds) and not self._finished:
-            seconds = max(deadline - clock(), 0.0)
-        return self._finished
+        while True:
+            woken = yield None if seconds == inf else seconds
+            if not woken or self._finished:
+                return self._finished
+            seconds = max(deadline - clock(), 0.0)  # the wake-up was left over from an earlier wait
 
     def wait_for_cleanup(self, seconds: float) -> Steps[bool]:
-        """Like `wait`, for the release of a lock or the like (rule 5)."""
+        """Like `wait`, for cleanup such as the release of a lock. After Ctrl-C or a cancellation, it stops waiting as
+        soon as there is no leader."""
         steps = self.wait(seconds)
         return while_led(self._waiter.copy, steps) if is_interrupted() else steps
 
@@ -271,7 +295,7 @@ class ThreadWaiter(Waiter):
 
     def __init__(self, copy: DictCopy) -> None:
         self.copy = copy
-        self._lock = WaitLock()
+        self._lock = WaitLock()  # used as an event: `wake` releases it, and waiting acquires it again
         self._ended = False
         self._lock.acquire()
 
@@ -296,6 +320,7 @@ class ThreadWaiter(Waiter):
         try:
             seconds = next(steps)
             while True:
+                # The last two arguments are those of `Lock.acquire`: blocking, and a timeout in which -1 means none.
                 woken = not self._ended and self.copy.wait(self._lock, True, -1 if seconds is None else seconds)
                 seconds = steps.send(woken)
         except StopIteration as end:

@@ -53,7 +53,7 @@ class Interest:
     prefix: str | None = None
 
     encoded: bytes | None = None
-    """The encoded key, for a watch that a node has to be told of."""
+    """The encoded key, for a watch that must be registered with a node in another process."""
 
     only: Callable[[Hashable], bool] | None = None
     """If given, changes are left out unless this is true of their key. They may still wake the watcher."""
@@ -145,7 +145,7 @@ class Waiters:
         unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
         for change in paced(changes):
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
-                return
+                return  # all waiters that can be affected have been found
             key = place_of(change)
             if self._of_key and key in self._of_key:
                 self._mark(self._of_key.pop(key), number)
@@ -160,7 +160,8 @@ class Waiters:
         if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
             return 0
         keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
-        return keys + sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
+        prefixes = sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
+        return keys + prefixes
 
     def find_all(self, number: int) -> None:
         """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
@@ -207,8 +208,8 @@ CHANGE_BYTES = 180
 """The memory that Python needs for each change in a piece, in bytes, without its key and value."""
 
 DROP_AT_ONCE = 2_000
-"""Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
-may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
+"""Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes. Other writes may also
+drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
 
 MIRRORED_ENTRIES = 1_000
 """How many changes `MirroredChanges` keeps. A transaction that falls further behind compares all its reads once."""
@@ -405,7 +406,7 @@ class History:
                 size += len(each.stored_key) + len(each.previous or b"")
         number = self.end
         if count > self._most_entries or size > self.most_bytes:
-            if changes[0].revision != changes[-1].revision:
+            if changes[0].revision != changes[-1].revision:  # too large for one piece, so add each operation by itself
                 for _, command in groupby(changes, attrgetter("revision")):
                     self.keep(tuple(command))
                 return
@@ -422,17 +423,18 @@ class History:
             self.waiters.find(changes, number)
 
     def _make_room(self, most_dropped: int, size: int) -> None:
-        """Drop old pieces for a new one of this size, which the totals include already."""
-        least = self._entries - most_dropped
+        """Drop old pieces to make room for a new one of `size` bytes, which the totals already include. Stop after
+        about `most_dropped` changes, unless the old pieces alone still take too many bytes."""
+        fewest_left = self._entries - most_dropped
         self._drop_first()
         while self._entries > self._most_entries or self._bytes > self.most_bytes:
-            if self._entries <= least and self._bytes - size <= self.most_bytes:
-                break  # rule 2
+            if self._entries <= fewest_left and self._bytes - size <= self.most_bytes:
+                break  # dropping takes time, so leave the rest to the next writes
             self._drop_first()
 
     def _drop_first(self) -> None:
         piece = self._pieces[self._first]
-        self.oldest = piece.changes[-1].revision  # rule 2
+        self.oldest = piece.changes[-1].revision  # first, so that a reader who misses the piece knows why
         self._first += 1
         del self._pieces[self._first - 1]
         self._entries -= len(piece.changes)
@@ -440,7 +442,7 @@ class History:
 
     def _drop_all(self, revision: int) -> None:
         """Drop everything up to `revision`. This skips one piece number, so that waiting cursors notice the gap."""
-        self.oldest = revision  # rule 2
+        self.oldest = revision  # first, so that a reader who misses a piece knows why
         self._first = self.end + 1
         self.end = self._first
         self._pieces = {}
@@ -601,7 +603,7 @@ class Cursor:
                 self.first = None
             if self._armed:
                 return None
-            history.waiters.arm(self)  # rule 3: now look again
+            history.waiters.arm(self)  # then look again, because a change may have been added just before
             self._armed = True
 
     def _find_in(self, piece: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
@@ -692,8 +694,8 @@ def lost_history(revision: int, oldest: int, newest: int) -> HistoryLost:
     """Return the error for a reader at `revision`, if the node only has the changes from `oldest` to `newest`."""
     return HistoryLost(
         f"this node no longer has all changes after revision {revision}, only those after {oldest} "
-        f"(it is at {newest}): begin with a snapshot, or watch with resync=True; "
-        "Options(history_entries=..., history_bytes=...) keep more",
+        f"(it is at {newest}): begin with a snapshot, or watch with resync=True. "
+        "To keep more changes, raise Options(history_entries=..., history_bytes=...)",
         oldest,
         newest,
     )

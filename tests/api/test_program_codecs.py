@@ -201,7 +201,7 @@ def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytes
             monkeypatch.setattr(copy_of(d), "clock", lambda: clock() + 10 * (threading.get_ident() == caller))
         return number
 
-    with pytest.raises(NotCommitted, match=r"the value of 'n' was changed again and again by others for 5 s"):
+    with pytest.raises(NotCommitted, match=r"other writers kept changing the value of 'n' for 5 s"):
         reading(d, disturbed, 5.0).increment("n")
 
 

@@ -118,7 +118,7 @@ def test_in_an_outage_copied_keys_are_read_and_others_are_not_called_missing(nod
         assert len(watch.next(0).events) == 2
     copy_of(d).timeout = 0.05
     for read in (lambda: d["users/1"], lambda: d.get("none"), lambda: "none" in d, lambda: len(d), d.locks):
-        with pytest.raises(ReadTimeout, match="doesn't copy what was to be read"):
+        with pytest.raises(ReadTimeout, match="has no copy of the requested keys"):
             read()
 
 

@@ -34,7 +34,7 @@ from tests.support.internals import copy_of
 @pytest.fixture
 def patience(monkeypatch):
     """Only the reader's own timeout ends its wait, however slow the machine is."""
-    monkeypatch.setattr(dict_copy, "PATIENCE", 3600.0)
+    monkeypatch.setattr(dict_copy, "LEADER_WAIT", 3600.0)
 
 
 @contextmanager
@@ -94,7 +94,7 @@ def test_aio_open_waits_for_the_first_read(tmp_path):
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
 def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):
     """The read has no timeout to speak of. One warning says what to do."""
-    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    monkeypatch.setattr(dict_copy, "LEADER_WAIT", 0.0)
     began = clock()
     with member(tmp_path, stopped, 0, kind) as d:
         assert d.get("a", timeout=3600) == d["a"] == 1
@@ -104,7 +104,7 @@ def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeyp
 
 def test_a_slow_start_does_not_use_up_the_wait(tmp_path, stopped, monkeypatch):
     """The node of an attached process may load its data for longer than that, and only then look for a leader."""
-    monkeypatch.setattr(dict_copy, "PATIENCE", 0.0)
+    monkeypatch.setattr(dict_copy, "LEADER_WAIT", 0.0)
     options = Options(heartbeat=0.01, election_timeout=0.05)
     seconds = 6 * options.election_timeout
     with member(tmp_path, stopped, 0) as node:
@@ -237,7 +237,7 @@ def test_a_paused_node_can_be_read():
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
     """They wait for the absent founder for as long as a reader waits for a leader, and elect one only then."""
-    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.PATIENCE + 0.5)
+    monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.LEADER_WAIT + 0.5)
     addresses = free_addresses(3)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
         assert "a" not in d
@@ -251,6 +251,6 @@ def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch
     addresses = free_addresses(3)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:
         wait_until(lambda: d.status().connected, "the founders are connected")
-        copy_of(d)._patient_until = clock()
+        copy_of(d)._leader_wait_until = clock()
         assert list(Collector(d).collect())
         assert copy_of(d).is_unconfirmed

@@ -224,7 +224,7 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
     ]  # fmt: skip
     with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
         for read in [threads.submit(each) for each in reads]:
-            with pytest.raises(ReadTimeout, match=r"no leader told it|waits for a leader to confirm"):
+            with pytest.raises(ReadTimeout, match=r"no leader has brought it up to date|waits for a leader to confirm"):
                 read.result()
     with client_of(back) as client:
         assert_problem(client.get("/kv/a?timeout=0.1"), "read-timeout", 503)

@@ -13,7 +13,7 @@ import msgspec
 from replidict.fsm import commands as cmd
 from replidict.fsm.outcomes import BatchApplied, Outcome
 from replidict.fsm.state_machine import StateMachine
-from replidict.local_copy.dict_copy import PATIENCE
+from replidict.local_copy.dict_copy import LEADER_WAIT
 from replidict.testing.simulator.loop import Violation
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class StateChecks:
             return
         opened_at, committed = self._opened.pop(machine.address)
         applied = node.machine.applied_index
-        has_waited = node.engine.state.leader is None and node.clock() >= opened_at + PATIENCE
+        has_waited = node.engine.state.leader is None and node.clock() >= opened_at + LEADER_WAIT
         if applied < committed and not has_waited:
             raise Violation("first reads", f"{machine.address} shows {applied}, but {committed} was committed before")
 

@@ -32,7 +32,7 @@ def no_fallback_after_a_kill() -> Replacements:
     """A killed node that finds no leader shows an older state than before."""
 
     def show_if_due(self: RaftNode) -> None:
-        if self.confirmed_at is not None or self.clock() >= self._patient_until:
+        if self.confirmed_at is not None or self.clock() >= self._leader_wait_until:
             self.show_copy()
 
     yield RaftNode, "_show_if_due", show_if_due
