@@ -1,1 +1,1 @@
-"""From a call to a command: checks arguments, and encodes keys and values. Runs in the caller's thread."""
+"""Turns API calls into commands and queries: checks arguments, and encodes keys and values, in the caller's thread."""

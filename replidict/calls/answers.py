@@ -1,4 +1,5 @@
-"""Answers queries (see `messages.queries`) from a copy that has all keys, and gets answers for any copy."""
+"""Answers queries (see `messages.queries`). A copy that has all keys answers them itself. A partial copy sends them to
+its node, which uses the same functions."""
 
 from __future__ import annotations
 
@@ -43,8 +44,8 @@ def before_write(waiter: Waiter, query: q.Query, seconds: float) -> Steps[Answer
 
 
 def answer_to(copy: DictCopy, query: q.Query) -> Answer:
-    """Answer a query from a copy that has all keys. Any thread may call this, but only the node's thread may have a
-    transaction's reads checked."""
+    """Answer a query from a copy that has all keys. Any thread may call this, except for a `Find` that checks a
+    transaction's reads: that needs the node's thread."""
     return _ANSWERS[type(query)](copy, query)
 
 
@@ -125,6 +126,7 @@ def _holders(copy: DictCopy, query: q.Holders) -> Answer:
 
 
 def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
+    """Return entries of a stream or queue: those after a number or, with `since`, those written after a revision."""
     # Read the last number before the entries, and the numbering after them: see `api.streams`.
     machine = copy.machine
     prefix = query.prefix

@@ -148,7 +148,7 @@ def credentials_of(
     if exposed and not insecure:
         raise SecurityError(
             f"{exposed[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True if its "
-            "nodes have that"
+            "nodes were started with that"
         )
     return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
 
@@ -174,29 +174,31 @@ def warn_of_address(path: object, address: str | None) -> None:
     """Warn a caller who seems to have passed an address, a remote location or SQLite's `:memory:` as the directory."""
     if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
         warn_caller(
-            f"{str(path)!r} is taken for the name of a folder, which keeps its data after the program ends: a dict is "
-            "always on disk. For a temporary one, give the name of a tempfile.TemporaryDirectory(), or use "
-            "replidict.testing. That dict will begin empty"
+            f"{str(path)!r} is treated as the name of a directory, so its data outlives the program: a dict is "
+            "always on disk. For a temporary dict, which begins empty, pass the name of a "
+            "tempfile.TemporaryDirectory(), or use replidict.testing"
         )
     elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         warn_caller(
-            "a URL is taken for the name of a folder: give a directory, or use ReplicatedDict.connect(addresses). "
+            "a URL is treated as the name of a directory: give a path, or use ReplicatedDict.connect(addresses). "
             + MOVE_DATA
         )
     else:
         warn_of_remote_directory(path)
     if address is None and isinstance(path, str) and re.fullmatch(r"[^/\\]+:\d{2,5}", path) and not Path(path).exists():
-        text = f"{path} is taken for a directory, of a dict on this machine alone: for a cluster, give address= as well"
-        warn_caller(text)
+        warn_caller(
+            f"{path} looks like an address, but is treated as the directory of a dict on this machine alone: for a "
+            "cluster, give address= as well"
+        )
 
 
 def founders_of(address: str | None, peers: Strings) -> list[str]:
-    """Return the addresses of all founding members, sorted. `peers` may include this node, so that the same list can be
-    used on all founders."""
+    """Return the sorted addresses of the founders, which are the cluster's first members. `peers` may include this
+    node, so that the same list can be used on all founders."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ValueError(
             f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']; a node that "
-            "has none founds a cluster of its own: leave peers= out, or give []"
+            "has none creates a cluster of its own: leave peers= out, or give []"
         )
     listed = list(peers)
     if address is None:
@@ -218,12 +220,12 @@ def founders_of(address: str | None, peers: Strings) -> list[str]:
     return sorted({own, *founders})
 
 
-def discover_of(discover: Any, address: str | None, joins_or_founds: bool) -> list[str] | None:
-    """Check `discover`, and return it as `NodeSettings.discover`. `joins_or_founds` says whether `join` or `peers` was
-    given."""
+def discover_of(discover: Any, address: str | None, has_join_or_peers: bool) -> list[str] | None:
+    """Check `discover`, and return it as `NodeSettings.discover`. `has_join_or_peers` says whether one of those
+    arguments was given."""
     if discover is None:
         return None
-    if joins_or_founds:
+    if has_join_or_peers:
         raise ValueError("discover= finds the other nodes by itself: leave out peers= and join=")
     if address is None:
         raise ValueError("discover= needs address=: the host:port at which the other nodes reach this one")
@@ -282,7 +284,7 @@ def member_to_join(
     if address is None:
         raise ValueError("join= needs address=: the host:port at which the members reach this node")
     if len(founders) > 1:
-        raise ValueError("join= joins a running cluster, and peers= founds a new one: give one of them")
+        raise ValueError("join= joins a running cluster, and peers= creates a new one: give one of them")
     member = checked_address(join, "join")
     if is_same(member, checked_address(address, "address")):
         raise ValueError(f"join={join!r} is this node's own address: give that of a member of the cluster")
@@ -368,7 +370,7 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
 
 
 def reworded(error: Exception, text: str) -> EncodingError:
-    """Return an `EncodingError` with this message, whose class still says if `error` was about a size limit."""
+    """Return an `EncodingError` with this message. If `error` is about a size limit, the result has the same class."""
     return type(error)(text) if isinstance(error, TooLarge) else EncodingError(text)
 
 
@@ -435,8 +437,8 @@ def in_commands(
             start = end
             size = 0
             keys = 0
-        size = size + length
-        keys = keys + weight
+        size += length
+        keys += weight
     yield encoded[start:], size
 
 
@@ -444,8 +446,8 @@ _CREDENTIALS = re.compile(r"""://\S*[?@]|\b(secret|token)["']?\s*[=:]""")
 
 
 def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning that points at the program's line, however deep the call is. Python prints that line, so one
-    that may have credentials is only named in the text."""
+    """Issue a warning that points at the program's line, however deep the call is. Python prints the source of that
+    line. So if the line may contain credentials, only its file and number are given, in the text."""
     frame = sys._getframe()
     level = 1
     while frame.f_back and is_library(frame):
@@ -483,7 +485,7 @@ def is_library(frame: FrameType) -> bool:
 
 
 class Warned(set[object]):
-    """The subjects that a dict and its views have warned of, and what they remember in order to warn."""
+    """The subjects that a dict and its views have already warned of. Its attributes hold what further warnings need."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -590,7 +592,7 @@ def check_takes(function: Callable[..., object], caller: str, *arguments: str) -
     except TypeError as error:
         given = ", ".join(arguments) or "no arguments"
         raise TypeError(
-            f"{caller}() will call {brief(function)} with {given}, which it does not take: {error}"
+            f"{caller}() will call {brief(function)} with {given}, which doesn't fit its signature: {error}"
         ) from None
 
 

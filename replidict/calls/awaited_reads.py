@@ -1,4 +1,5 @@
-"""Plain reads on an event loop that need the node: refused, unless `AsyncDict.read` can await the answer."""
+"""Handles a plain read of an `AsyncDict` that has to ask the node, which would block the event loop. Such a read raises
+an error, except inside `AsyncDict.read`, which awaits the answer and then runs the read again."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from replidict.messages.effects import Answer
 
 
 class _Reading(threading.local):
-    """While this thread runs the function of a `read`, the copy that it belongs to and the answers so far."""
+    """Set while this thread runs a function for `AsyncDict.read`: the dict's copy, and the answers so far."""
 
     current: tuple[DictCopy, Answers] | None = None
 
@@ -25,7 +26,8 @@ _reading = _Reading()
 
 
 def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | None = None) -> Answer:
-    """The `Asker` of an `AsyncDict`."""
+    """The `Asker` of an `AsyncDict`. Inside `AsyncDict.read`, return a known answer or raise `Unanswered`. Elsewhere,
+    raise an error that says what to use instead."""
     if copy.access is not None:
         check_query(copy.access, query)
     if (current := _reading.current) is not None and current[0] is copy:

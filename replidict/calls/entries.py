@@ -22,7 +22,8 @@ def entries_of(copy: DictCopy, prefix: str, after: int = 0, limit: int | None = 
     found: list[tuple[int, str, Item]] = []
     last = key_of(prefix, after)
     while limit is None or len(found) < limit:
-        page = pairs_in_order(copy.machine, prefix, last, None if limit is None else limit - len(found))[1]
+        missing = None if limit is None else limit - len(found)
+        _, page = pairs_in_order(copy.machine, prefix, last, missing)
         found += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
         if limit is None or not page:
             break

@@ -22,34 +22,36 @@ def error_text(reason: str | BaseException, unrelated: BaseException | None = No
     """
     if isinstance(reason, str):
         return _cut(reason, ERROR_MAX)
-    parts: dict[str, str] = {}  # each text, with the words that lead to it
+    parts: dict[str, str] = {}  # the text of each exception, with the words before it, such as "; caused by "
     for link, error in islice(_related(reason, unrelated), VISITED_MAX):
         parts.setdefault(_describe(error), link if parts else "")
     shown = [link + text for text, link in parts.items()]
     if len(shown) > SHOWN_MAX:
         shown[SHOWN_MAX - 1 : -1] = ["; ..."]  # the last is often the root cause
-    # The longest are cut first, so that one long message doesn't hide the others.
+    # Each text gets an equal share of the room that is left, so that one long message doesn't hide the others.
     room = ERROR_MAX
-    for done, at in enumerate(sorted(range(len(shown)), key=lambda at: len(shown[at]))):
-        shown[at] = _cut(shown[at], room // (len(shown) - done))
+    shortest_first = sorted(range(len(shown)), key=lambda at: len(shown[at]))
+    for done, at in enumerate(shortest_first):
+        fair_share = room // (len(shown) - done)
+        shown[at] = _cut(shown[at], fair_share)
         room -= len(shown[at])
     return "".join(shown)
 
 
 def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[tuple[str, BaseException]]:
-    """Yield an exception and those behind it, each with the words that lead to it. The members of a group come before
-    the group, whose own message rarely says much."""
+    """Yield an exception, its causes and the members of its groups, each with the words that link it to the previous
+    one. The members of a group come before the group, whose own message rarely says much."""
     stack = [("", error, False)]
     seen = {id(error)}
     while stack:
-        link, error, is_opened = stack.pop()
-        if isinstance(error, BaseExceptionGroup) and not is_opened:
+        link, error, is_expanded = stack.pop()
+        if isinstance(error, BaseExceptionGroup) and not is_expanded:
             stack.append(("; in ", error, True))
-            behind = [("; " if at else link, each) for at, each in enumerate(error.exceptions[: VISITED_MAX // 2])]
+            related = [("; " if at else link, each) for at, each in enumerate(error.exceptions[: VISITED_MAX // 2])]
         else:
             yield link, error
-            behind = _causes(error, unrelated)
-        for link, each in reversed(behind):
+            related = _causes(error, unrelated)
+        for link, each in reversed(related):
             if id(each) not in seen:
                 seen.add(id(each))
                 stack.append((link, each, False))

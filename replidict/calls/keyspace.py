@@ -2,7 +2,8 @@
 
 A *full key* is a key as the state machine stores it, with the prefix. All other keys here are the caller's.
 
-If the copy lacks what is to be read, a method gets it from the node: with `ask` or, if it is a generator, by waiting.
+If this process has no copy of the keys, a method fetches them from the node. Plain methods use `ask` for that, and
+generators wait through their `Waiter`.
 """
 
 from __future__ import annotations
@@ -148,7 +149,7 @@ class Keyspace:
         return key[len(self.prefix) :] if self.prefix else key
 
     def check_access(self, touch: Touch) -> None:
-        """Raise `AccessDenied` if this process has a token that doesn't allow this, which names a full key."""
+        """Raise `AccessDenied` if this process has a token that doesn't allow the access. `touch` names a full key."""
         self._copy.check_access(touch)
 
     def warn_if_unreadable(self, full_prefix: str) -> None:
@@ -199,7 +200,7 @@ class Keyspace:
     ) -> Steps[dict[Any, Item]]:
         """Return the items of those keys that exist, at one revision. Unless all are copied, that is one query."""
         yield from waiter.before_read(seconds, linearizable)
-        full = {}
+        full = {}  # the full key of each key
         for key in keys:
             if self.prefix and not isinstance(key, str):
                 warn_of_key(self.warned, self.prefix, key)
@@ -212,32 +213,39 @@ class Keyspace:
             return {key: item for key, item in zip(full, items, strict=True) if item is not None}
         encoded = {key: data for key, full_key in full.items() if (data := find_key(full_key)) is not None}
         # The node would drop the connection if the query didn't fit into a message.
-        if (size := sum(map(len, encoded.values()))) > (most := self.options.max_frame_bytes // 2):
+        size = sum(map(len, encoded.values()))
+        most = self.options.max_frame_bytes // 2
+        if size > most:
             raise ValueError(f"these keys have {size:,} bytes, and one request may have {most:,}: read fewer at a time")
         answer = yield from asking(waiter, Find([*encoded.values()]), seconds, linearizable)
         rows = {canonical_key(row.key): row for row in answer.rows}
-        return {key: rows[at] for key, at in zip(encoded, canonical_keys(encoded.values()), strict=True) if at in rows}
+        wanted = zip(encoded, canonical_keys(encoded.values()), strict=True)
+        return {key: rows[canonical] for key, canonical in wanted if canonical in rows}
 
     def finding_last(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
         """Find the item that was inserted last, for a write."""
         if self._copy.copies(self.prefix):
             return last_item(self.machine, self.prefix)
-        return next(iter((yield from before_write(waiter, Last(pack_text(self.prefix)), seconds)).rows), None)
+        answer = yield from before_write(waiter, Last(pack_text(self.prefix)), seconds)
+        return answer.rows[0] if answer.rows else None
 
     def finding_all(self, waiter: Waiter, seconds: float) -> Steps[Mapping[Hashable, Item]]:
         """Find all items in insertion order, for a write. Their values may be empty."""
         if self._copy.copies(self.prefix):
             return self.map.copy()
-        return self.items_in((yield from before_write(waiter, self.query_for_all(values=False), seconds)))
+        answer = yield from before_write(waiter, self.query_for_all(values=False), seconds)
+        return self.items_in(answer)
 
     def count(self) -> int:
         """Return the number of keys."""
         if self.lists(self.prefix):
             return self.map.count()
-        return self.ask(Find([]) if self._copy.reads_all and not self.prefix else Count(pack_text(self.prefix))).count
+        if self._copy.reads_all and not self.prefix:
+            return self.ask(Find([])).count  # unlike `Count`, this includes the keys that are not str
+        return self.ask(Count(pack_text(self.prefix))).count
 
     def copied_keys_containing(self, text: str) -> list[str]:
-        """Return the copied keys whose full key contains a rare text."""
+        """Return the copied keys whose full key contains `text`. Few keys should contain it."""
         return [key.removeprefix(self.prefix) for key in keys_containing(self.machine, self.prefix, text)]
 
     def items(self, *, values: bool = True) -> Mapping[Hashable, Item]:
@@ -257,7 +265,9 @@ class Keyspace:
         """Return the items of an answer, in insertion order."""
         rows = sorted(answer.rows, key=attrgetter("position"))
         keys = canonical_keys(row.key for row in rows)
-        return self.own_part(by_actual_keys(dict(zip(keys, rows, strict=True)), tuple not in map(type, keys)))
+        by_canonical_key: dict[Hashable, Item] = dict(zip(keys, rows, strict=True))
+        are_keys_plain = tuple not in map(type, keys)
+        return self.own_part(by_actual_keys(by_canonical_key, are_keys_plain))
 
     def pairs(
         self, prefix: str, after: str | None, limit: int | None, reverse: bool = False, *, values: bool = True
@@ -387,7 +397,7 @@ def warn_of_key(warned: Warned, prefix: str, key: object) -> None:
 
 
 def _to_str(key: object) -> str:
-    """Say what to do about a key that is not a str. The program may not have made it itself."""
+    """Return advice on a key that is not a str. The key may come from a library, such as shelve or cachetools."""
     if isinstance(key, bytes):
         return "decode it. shelve.Shelf always uses bytes, so give it the whole dict instead of a sub-dict"
     advice = "convert it, for instance with str(key)"
@@ -443,7 +453,7 @@ def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object, call: str =
 
 
 def _lacks(read: Callable[[], object]) -> bool:
-    """Whether a read finds nothing. One that can't be made now is not worth an error."""
+    """Whether a read finds nothing. Returns False if the read fails, because a warning is not worth an error."""
     try:
         return not read()
     except ReplidictError:

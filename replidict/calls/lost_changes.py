@@ -7,9 +7,9 @@ Rules:
 
 1. Only the first reads of a dict are checked, so that a service that has run for a while pays nothing. The bytecode of
    each statement is examined once.
-2. The check follows the value on the interpreter's stack, into its items and attributes. It gives up at any instruction
-   that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning.
-   That includes a caller without bytecode, such as `lru_cache(d.get)`, so the statement must call the read by its name.
+2. The check follows the value on the interpreter's stack, into its items and attributes. It stops at any instruction
+   that it doesn't know. So it may miss a change, but code that keeps or uses the value never gets a warning. That
+   includes a caller without bytecode, such as `lru_cache(d.get)`, so the statement must call the read by its name.
 3. `d[key] += 1` stores its change, but may overwrite that of another writer. So its write is first made only if the key
    is unchanged. If that fails, it warns, and then overwrites the key as it always has.
 """
@@ -56,7 +56,8 @@ STATEMENTS_MAX = 10_000
 
 
 def is_checked(warned: Warned, value: object) -> bool:
-    """Count a read, and return whether its value is to be checked (rule 1)."""
+    """Count a read, and return whether its value is to be checked. Only a dict's first reads are, and only if the value
+    is mutable."""
     if warned.reads_to_check <= 0:
         return False
     warned.reads_to_check -= 1
@@ -70,7 +71,8 @@ def check_read(keyspace: Keyspace, codec: ValueCodec, key: object, value: Any) -
 
 
 def note_update(warned: Warned, frame: FrameType | None, key: object, revision: int) -> None:
-    """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1` (rule 3)."""
+    """Remember the revision that this frame has read, if it is running a statement like `d[key] += 1`. The assignment
+    can then notice another writer's change."""
     if frame is not None and _statement_of(frame).is_augmented:
         warned.updates[id(frame), frame.f_lineno] = key, revision
 
@@ -86,7 +88,7 @@ def revision_read(warned: Warned, frame: FrameType | None, key: object) -> int |
 
 
 def warn_of_lost_update(keyspace: Keyspace, codec: ValueCodec, key: object) -> None:
-    """Warn of an assignment that is about to overwrite a change that it has not seen (rule 3)."""
+    """Warn of an assignment that is about to overwrite a change that it has not seen."""
     shown = brief(key)
     mapping = _mapping(keyspace, codec)
     warn_caller(
@@ -256,7 +258,8 @@ def _is_augmented(code: CodeType, offset: int) -> bool:
     """Whether the instruction at this offset reads the target of an augmented assignment, which copies it first."""
     instructions = _instructions(code)
     running = bisect_right(instructions, offset, key=attrgetter("offset")) - 1
-    return [(each.opname, each.arg) for each in instructions[running - 2 : running]] == [("COPY", 2)] * 2
+    previous_two = [(each.opname, each.arg) for each in instructions[running - 2 : running]]
+    return previous_two == [("COPY", 2), ("COPY", 2)]
 
 
 def _is_calling(frame: FrameType, method: str) -> bool:
@@ -285,8 +288,9 @@ def _uses_of_result(code: CodeType, offset: int) -> tuple[_Use, ...]:
 
 
 def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
-    """Follow the value that is on top of the stack before the instruction `start` (rule 2)."""
-    depth = 0
+    """Follow the value that is on top of the stack before the instruction `start`, and yield what is done to it. Stop
+    at any instruction that is not understood, so that there are no false warnings."""
+    depth = 0  # how many items are on the stack above the value
     is_calling = False  # whether the arguments for a method of the value are being evaluated
     method = ""
     for position, each in enumerate(islice(instructions, start, None), start):

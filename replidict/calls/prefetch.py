@@ -11,9 +11,10 @@ Rules:
    limit is free, but for at most `LINGER`. A thread keeps that deadline, because the caller's loop may be blocked.
 4. A finished job is removed even if it was lost to a pause of this process. Otherwise a job that holds the GIL, or
    blocks gevent, for longer than the ttl would be repeated for ever. A job that was lost to an outage runs again,
-   because the caller may have given up on storing its result.
-5. A job whose removal lingers runs again if this process crashes. So a removal lingers only while jobs are finished in
-   quick succession, and never if the job has been taken before: that job may be the cause of the crash.
+   because the caller may have failed to store its result.
+5. If this process crashes while the removal of a finished job is delayed, the job runs again. So a removal is delayed
+   only while jobs are finished in quick succession, and never if the job has been taken before: that job may be the
+   cause of the crash.
 6. A queue's rank is the priority of the last job that came from it, and then its place in the caller's order. While a
    queue has a backlog, those of a worse rank are not asked, and their jobs are given back. Now and then, one job is
    taken from each of them, to see whether a more urgent one has arrived.
@@ -59,13 +60,14 @@ GROWTH = 4
 """By what factor a queue's share grows while it has a backlog."""
 
 QUICK_JOBS = 8
-"""Removals linger once this many jobs were finished within `QUICK_SECONDS` (rule 5)."""
+"""The removal of a finished job is delayed, to share a batch, only if this many jobs were finished within
+`QUICK_SECONDS`."""
 
 QUICK_SECONDS = 0.1
 """The time within which `QUICK_JOBS` are counted."""
 
 PROBE_EVERY = 0.25
-"""How often an outranked queue is checked for more urgent jobs, in seconds (rule 6)."""
+"""How often an outranked queue is checked for more urgent jobs, in seconds."""
 
 PAUSE = 5.0
 """For how many seconds no job is requested after a token has reached its limit."""
@@ -83,7 +85,7 @@ class _Subscription:
     """The request that may wait, until it has a job."""
     priority: int = 0
     unread: GivenJob | None = None
-    """The last job, until its priority is needed."""
+    """The last job that came from this queue. It is decoded only when its priority is needed."""
     place: int = 0
     needs_probe: bool = False
 
@@ -179,8 +181,9 @@ class Prefetcher:
         with self._lock:
             self._collect()
             if (queues := self._unasked()) and (free := self._free()) > 0:
-                is_low = free >= min(len(self._taken) + len(self._ready) + len(self._asked), BATCH_MAX // 2)
-                if is_low and (self._ended or not all(queue.was_empty for queue in queues)):
+                held = len(self._taken) + len(self._ready) + len(self._asked)
+                is_worth_a_batch = free >= min(held, BATCH_MAX // 2)  # about half of the limit is free
+                if is_worth_a_batch and (self._ended or not all(queue.was_empty for queue in queues)):
                     self._send()
                 else:
                     self._send_soon()
@@ -206,7 +209,7 @@ class Prefetcher:
                     if earlier is None or not earlier.was_paused:
                         self._plan_probes()
                         return job
-                    self._end(job, DONE)  # it has come back before its removal (rule 4)
+                    self._end(job, DONE)  # this process has already finished it, but lost it to a pause
             return None
 
     def take_now(self, prefix: str) -> Prefetched | None:
@@ -225,12 +228,15 @@ class Prefetcher:
         return bool(job.request.lease.why) and job.request.why != job.request.taken
 
     def finish(self, job: Prefetched) -> None:
-        """Remove a job, also after `close`. Except for rule 4, no ending has an effect on a job that was lost."""
+        """Remove a job, also after `close`. If the job was lost, this has an effect only if a pause of this process was
+        the cause."""
         with self._lock:
             self._finishing[_version_of(job.request)] = job.request.lease
             self._end(job, DONE)
             now = time.monotonic()
-            if job.attempts > 1 or now - self._finished_at[0] > QUICK_SECONDS:  # rule 5
+            # A crash would repeat a job whose removal is delayed. Accept that only for quick jobs, and not for one that
+            # has been taken before, because it may be the cause of the crash.
+            if job.attempts > 1 or now - self._finished_at[0] > QUICK_SECONDS:
                 self._send()
             self._finished_at.append(now)
 
@@ -256,6 +262,7 @@ class Prefetcher:
                 run(self._copy, Waiter.write, NOTHING, self._timeout)
 
     def _taking(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
+        """Request one job, and wait for the answer. Returns None if the queue has no job."""
         yield from adopting(waiter, spec.name, True, self._timeout)
         request = self._new_request(spec)
         answer = Pending(waiter)
@@ -316,8 +323,10 @@ class Prefetcher:
             queue = self._queues.get(request.name)
             if request in self._taken and request.lease.why:
                 self._error = LeaseLost(f"this worker has lost the jobs that it had taken: {request.lease.why}")
-            if queue is None or state is ASKED or not (request in self._asked or request is queue.last):
+            if queue is None or state is ASKED:
                 continue
+            if request not in self._asked and request is not queue.last:
+                continue  # it was handled earlier
             self._asked.discard(request)
             if state is WAITING:
                 queue.was_empty = True
@@ -354,7 +363,7 @@ class Prefetcher:
         return any(other is not queue and not other.was_empty for other in self._queues.values())
 
     def _rank(self, queue: _Subscription) -> tuple[int, int]:
-        """Return the rank of a queue. Lower ranks are served first (rule 6)."""
+        """Return the rank of a queue. Lower ranks are served first."""
         if (job := queue.unread) is not None:
             queue.unread = None
             with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
@@ -371,6 +380,7 @@ class Prefetcher:
             self._probe_at = now + PROBE_EVERY
             best = self._best_rank()
             for queue in self._queues.values():
+                # Probe an outranked queue only if a job of the highest priority, 0, would give it the best rank.
                 queue.needs_probe = (0, queue.place) <= best < self._rank(queue)
 
     def _on_refusal(self, error: ReplidictError) -> None:
@@ -399,13 +409,14 @@ class Prefetcher:
             self._has_work.set()
 
     def _send_regularly(self) -> None:
+        """The thread's main function: `LINGER` seconds after there is work, send what has been collected."""
         while True:
             self._has_work.wait()
             time.sleep(LINGER)
             self._has_work.clear()
             with self._lock:
                 self._collect()
-                while self._ready and len(self._ready) > self._room(len(self._taken)):  # rule 2
+                while self._ready and len(self._ready) > self._room(len(self._taken)):  # no room for these jobs
                     self._pass_over(self._ready.pop())
                 self._send()
                 if not self._queues or self._copy.failure is not None:
@@ -435,7 +446,8 @@ class Prefetcher:
             done()
 
     def _ensure_removed(self, version: tuple[bytes, int], lease: HeldLease, releases: list[Write]) -> None:
-        """Delete a finished job, unless its release has done that, or its key has changed (rule 4)."""
+        """Delete a finished job, unless its release has done that, or its key has changed. Without this, a job that
+        pauses this process for longer than the ttl would be repeated forever."""
         self._copy.leases.expire_if_overdue(lease)
         forget = partial(self._finishing.pop, version, None)
         if lease.was_paused and not any(each.result is True for each in releases):
@@ -444,18 +456,21 @@ class Prefetcher:
             forget()
 
     def _ask(self) -> None:
+        """Share the free room among the queues, and request that many jobs. Only the last request to each queue waits
+        if there is no job."""
         queues = self._unasked()
         if len(queues) > 1:
             queues.sort(key=lambda queue: (not queue.needs_probe, self._rank(queue)))
-        shares = Counter(islice(cycle(queues), max(min(self._free(), BATCH_MAX), 0)))
+        wanted = max(min(self._free(), BATCH_MAX), 0)
+        shares = Counter(islice(cycle(queues), wanted))  # round robin
         for queue, share in shares.items():
             for left in reversed(range(min(share, queue.batch))):
                 request = self._new_request(queue.spec)
-                self._copy.locks.ask(request, queue.spec, wait=not left, later=True)
+                self._copy.locks.ask(request, queue.spec, wait=left == 0, later=True)
                 self._asked.add(request)
             queue.last = request
             queue.needs_probe = False
-            self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)
+            self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)  # move it to the end
 
 
 def _version_of(request: JobRequest) -> tuple[bytes, int]:

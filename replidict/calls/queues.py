@@ -21,10 +21,15 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
         yield from waiter.until_loaded(copy.timeout)
     if prefix in copy.known_series:
         return
-    if copy.prefixes is None or (yield from before_write(waiter, ReadEntries(prefix), seconds)).series is None:
+    may_be_new = True
+    if copy.prefixes is not None:  # a partial copy doesn't know all streams and queues, so ask the node
+        entries = yield from before_write(waiter, ReadEntries(prefix), seconds)
+        may_be_new = entries.series is None
+    if may_be_new:
         yield from _until_readable(waiter, seconds)
         first = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
-        adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if first.rows else first.revision), len(prefix) + 16)
+        empty_at = 0 if first.rows else first.revision  # a revision at which the prefix had no keys, or 0
+        adopt = Prepared(cmd.AdoptEntries(prefix, jobs, empty_at), len(prefix) + 16)
         try:
             yield from waiter.write(adopt, seconds)
         except StorageError:  # it may be an `OutcomeUnknown`, too
@@ -56,7 +61,7 @@ def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds:
 
 
 def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
-    """Remove a queue if `jobs` is True, otherwise a stream. Each command removes one piece of the entries, so that it
+    """Remove a queue if `jobs` is True, otherwise a stream. Each command removes one batch of the entries, so that it
     does not hold up the nodes."""
     is_gone = False
     while not is_gone:
@@ -64,9 +69,11 @@ def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[No
         rows = (yield from asking(waiter, ReadEntries(prefix, limit=None, values=False), seconds)).rows
         numbers = [number_in(prefix, decode_key(row.key)) or 0 for row in rows]
         for start in range(0, len(numbers) + 1, PIECE):
-            piece = numbers[start : start + PIECE]
-            operation = cmd.DestroyEntries(prefix, jobs, piece, last if len(piece) < PIECE else None)
-            is_gone = (yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(piece)), seconds)) is True
+            batch = numbers[start : start + PIECE]
+            is_last_batch = len(batch) < PIECE
+            operation = cmd.DestroyEntries(prefix, jobs, batch, last if is_last_batch else None)
+            result = yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(batch)), seconds)
+            is_gone = result is True
 
 
 def check_priority(priority: int) -> None:

@@ -1,4 +1,4 @@
-"""Sets and lists quotas for the public API, and warns of those that do harm."""
+"""Sets and lists quotas for the public API, and warns of quotas that are probably mistakes."""
 
 from __future__ import annotations
 
@@ -74,9 +74,10 @@ def _warn_if_evicting(waiter: Waiter, prefix: str, seconds: float) -> Steps[None
 def warn_of_size(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
     """Log a warning if a prefix has an evicting quota that is tiny, or that leaves the other keys little room."""
     try:
-        sizes = {each.prefix: each.max_bytes for each in (yield from listed(waiter, seconds, "", False)) if each.evict}
+        quotas = yield from listed(waiter, seconds, "", linearizable=False)
     except ReplidictError:
         return  # the quota is set, so the call must not fail
+    sizes = {each.prefix: each.max_bytes for each in quotas if each.evict}
     if prefix not in sizes:
         return
     limit = waiter.copy.machine.size_limit
@@ -112,7 +113,8 @@ def warn_of_evictions(
         logger.warning("can't tell whether a quota has evicted keys during the %s: %s", action, error)
         return
     for quota in present:
-        if (count := quota.evicted - counts.get(quota.prefix, quota.evicted)) > 0 and is_affected(quota.prefix):
+        count = quota.evicted - counts.get(quota.prefix, quota.evicted)
+        if count > 0 and is_affected(quota.prefix):
             logger.warning(
                 "the quota of %s has evicted %s of its keys during the %s%s. To get them back, raise it with "
                 "`replidict quota set`, and see `replidict history`",
@@ -123,11 +125,11 @@ def warn_of_evictions(
 
 def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True) -> Steps[tuple[Quota, ...]]:
     """Return the quotas whose prefixes begin with `under`, sorted, and without that beginning."""
-    if waiter.copy.feature_level.current < cmd.SetQuota.level:
+    if waiter.copy.feature_level.current < cmd.SetQuota.level:  # the copy may just be behind, so catch up first
         yield from waiter.until_readable(seconds)
         if linearizable:
             yield from waiter.read_barrier(seconds)
         if waiter.copy.feature_level.current < cmd.SetQuota.level:
-            return ()  # and a node of release 0.5.0 would not understand the query
+            return ()  # there can be no quotas yet, and a node of release 0.5.0 would not understand the query
     found = (yield from asking(waiter, Quotas(pack_text(under)), seconds, linearizable)).quotas
     return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in found if each[0].startswith(under))

@@ -3,8 +3,8 @@
 Rules:
 
 1. All reads see the state at `revision`. A key that was last written before then can be read without any check.
-2. Any other read moves `revision` up to the present, if none of the earlier reads has changed. After many reads, only
-   those are compared that the watch history names, so that other writes don't cause them all to be compared again.
+2. Any other read moves `revision` up to the present, if none of the earlier reads has changed. If there are many reads,
+   only the keys that the watch history shows as changed are compared, so that unrelated writes cost little.
 3. If one has changed, the transaction is outdated, and can't write any more. It can still read whatever has stayed
    the same since `revision`, so a transaction that only reads may yet succeed. Any other read raises `Changed`.
 4. Expired keys are hidden before they are removed, and come back if a new leader keeps them. Neither the revisions nor
@@ -30,7 +30,7 @@ from replidict.local_copy.waiting import Steps, Waiter
 from replidict.local_copy.watch_history import History, place_of
 
 FEW_KEYS = 32
-"""Up to this many keys are compared faster than the history is searched (rule 2)."""
+"""Up to this many keys are compared faster than the history is searched."""
 
 
 class Changed(BaseException):
@@ -42,8 +42,8 @@ class ReadSet:
     """The keys and ranges of keys that a transaction has read, and whether it depends on the whole dict. All reads
     see the same state, or raise `Changed`. All keys are full keys."""
 
-    _outdated: list[Hashable] | None = None  # like `changed`, but the body may go on (rule 3)
-    _removed: set[Hashable] | None = None  # the places of the keys that were removed after `revision` (rule 3)
+    _outdated: list[Hashable] | None = None  # like `changed`, but the body may go on reading
+    _removed: set[Hashable] | None = None  # the places of the keys that were removed after `revision`
     _removed_until = 0  # the revision up to which `_removed` is complete
     _range_work = 0  # comparing all ranges takes about as long as comparing this many keys
 
@@ -126,7 +126,7 @@ class ReadSet:
         if type(key) is str and type(self._readable) is not Hiding:
             item = self._machine.find(key)
             if item is not None and item.revision <= self.revision and self._seen.setdefault(key, item) is item:
-                return item  # rule 1
+                return item  # it was written before `revision`, so it fits the earlier reads
         encoded = self.found(key)
         if encoded is None:
             return None
@@ -148,12 +148,17 @@ class ReadSet:
             item = self._advance_with(lambda: machine.find(key))
         if self._outdated is None or self._is_older(key, item):
             return item
-        if item is not None or (removed := self._removals()) is None or canonical_key_of(key) in removed:
+        # The transaction is outdated. It may go on only if the key is absent, and was also absent at `revision`.
+        if item is not None:
+            self._abort()
+        removed = self._removals()
+        if removed is None or canonical_key_of(key) in removed:
             self._abort()
         return None
 
     def _is_older(self, key: Hashable, item: Item | None) -> bool:
-        """Whether an item that was just found was already there at `revision` (rules 1 and 4)."""
+        """Whether an item that was just found was already visible at `revision`: it was written by then, and was not
+        hidden as expired."""
         if item is None or item.revision > self.revision:
             return False
         hidden = _hidden_in(self._readable)
@@ -257,11 +262,12 @@ class ReadSet:
         return [(key, items[key]) for key in index.texts(prefix, after, limit, reverse) or ()]
 
     def _page_of_range(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
+        """Read a page, and record the range that it covers. Raises `Changed` if it doesn't fit the earlier reads."""
         is_first = not self.has_read
         readable = self._machine.readable
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
         keys = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
-        if len(found) == limit:
+        if len(found) == limit:  # a full page depends only on the keys up to its last one
             last = found[-1][0]
             keys = keys._replace(first=last) if reverse else keys._replace(behind=last + "\0")
         seen = summary([item for _, item in found])
@@ -285,7 +291,10 @@ class ReadSet:
         self._advance()
         if self._outdated is not None:
             _, newest = self.ranges[keys]
-            if newest > self.revision or (removed := self._removals()) is None or keys.among(removed):
+            if newest > self.revision:
+                self._abort()
+            removed = self._removals()
+            if removed is None or keys.among(removed):
                 self._abort()
 
     def _read(self, read: Callable[[], Result]) -> Result:
@@ -302,7 +311,9 @@ class ReadSet:
         before = dict(earlier.checks)
         checks = zip(self._seen, self.checks, strict=True)
         keys = [key for key, (encoded, revision) in checks if before.get(encoded, revision) != revision]
-        return keys if keys or any(earlier.ranges.get(at, seen) != seen for at, seen in self.ranges.items()) else None
+        if keys or any(earlier.ranges.get(at, seen) != seen for at, seen in self.ranges.items()):
+            return keys
+        return None
 
     # -- comparing with the present -----------------------------------------------------------------------------------
 
@@ -312,7 +323,8 @@ class ReadSet:
         return machine.revision == machine.settled == self.revision and machine.readable is self._readable
 
     def _advance(self) -> None:
-        """Move `revision` up to the present, or find that the transaction is outdated (rule 2)."""
+        """Move `revision` up to the present, or find that the transaction is outdated, because one of its reads has
+        changed."""
         if self._outdated is None and not self._is_at_rest():
             self._advance_with(lambda: None)
 
@@ -327,12 +339,12 @@ class ReadSet:
         machine = self._machine
         is_quick = len(self._seen) <= FEW_KEYS and not self.ranges
         compared = self.revision
-        for _ in itertools.count() if is_quick else range(TRIES):
+        for _ in itertools.count() if is_quick else range(TRIES):  # repeat until no entry was applied meanwhile
             settled = machine.settled
             revision = machine.revision
             readable = machine.readable
             changed = None
-            if settled != revision:
+            if settled != revision:  # an entry is being applied
                 changed = self._compare(None if is_quick else self._written_after(compared))
             found = read()
             if changed is None:
@@ -422,7 +434,8 @@ class ReadSet:
         return self._removed
 
     def _hidden(self) -> Iterable[Hashable]:
-        """Return the places of the keys that are hidden now, or were at `revision` (rule 4)."""
+        """Return the places of the keys that are hidden now, or were at `revision`. Expired keys are hidden without a
+        new revision, so they always count as written."""
         return itertools.chain(_hidden_in(self._machine.readable), _hidden_in(self._readable))
 
 

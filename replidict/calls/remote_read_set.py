@@ -31,7 +31,7 @@ from replidict.messages.effects import Answer
 from replidict.messages.queries import Expected, Find, Query, encode_query
 
 FEW = 64
-"""Up to this many earlier reads are sent along with each query (rule 2)."""
+"""Up to this many earlier reads are sent along with each query, so that the node checks them."""
 
 
 class Unanswered(BaseException):
@@ -44,7 +44,8 @@ class Unanswered(BaseException):
 
 
 class Answers:
-    """The answers for the runs of a body that belong to one attempt (rule 3)."""
+    """The node's answers for one attempt at a coroutine's transaction. Its body can't wait, so it is aborted at each
+    new query, and runs again once the answer is here."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, Answer] = {}
@@ -88,13 +89,13 @@ class RemoteReadSet(ReadSet):
     def __init__(self, copy: DictCopy, keyspace: Keyspace) -> None:
         super().__init__(keyspace, copy.mirrored_changes)
         self._copy = copy
-        self._needs_node = False  # rule 1
+        self._needs_node = False  # whether the transaction has read anything that this process doesn't copy
         self._has_caught_up = False
         self._count: int | None = None  # of all keys
 
     @override
     def stale(self) -> bool:
-        """Once the node is needed, this only says what it has reported."""
+        """Once the transaction has read uncopied keys, this only reflects what the node has reported so far."""
         if self._needs_node and self._outdated is None:
             return self.changed is not None
         return super().stale()
@@ -132,14 +133,16 @@ class RemoteReadSet(ReadSet):
             revision, item = within_a_step(machine, lambda: machine.find(key))
             is_exact = revision == machine.revision
         else:
-            is_checked = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
-            answer = self._checked([encoded]) if is_checked else self._keyspace.ask(Find([encoded]))
+            sends_reads = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
+            answer = self._checked([encoded]) if sends_reads else self._keyspace.ask(Find([encoded]))
             revision = answer.revision
             item = next(iter(answer.rows), None)
             is_exact = True
         self._seen[key] = encoded if item is None else item
+        # The node must check the earlier reads, unless the revisions show that this one fits them.
         is_older = item is not None and item.revision <= self.revision <= revision
-        if not (is_older or (is_exact and revision == self.revision)):
+        is_same_state = is_exact and revision == self.revision
+        if not (is_older or is_same_state):
             self._confirm()
         return item
 
@@ -191,7 +194,8 @@ class RemoteReadSet(ReadSet):
             self._confirmed()
 
     def _had_range(self, keys: KeyRange) -> bool:
-        """Ask the node whether a range was at `revision` as it has been read. That needs none of the other reads."""
+        """Ask the node whether a range that was just read was the same at `revision`. The other reads needn't be sent
+        for that."""
         if not is_storable(keys):
             return False
         answer = self._keyspace.ask(Find([], Expected([], self.revision, [(keys, *self.ranges[keys])])))

@@ -6,8 +6,8 @@ Rules:
 2. A key that has a lease now is left alone. One that had a lease, or would have expired by now, is never written: if
    it has another value now, it is deleted. Any other key gets its old deadline back. A job that is written gets its
    priority, delay, attempts and name.
-3. Keys are deleted first, and then those values are written that get smaller. That makes room for the others. Each
-   command is small, so that it holds up no other write.
+3. Deletes come first, and then the writes that make a value smaller. That makes room for the other writes. Each command
+   is small, so that it holds up no other write.
 4. The present values are read a few at a time and not kept, so that only the earlier state has to fit into memory.
 5. Quotas stay as they are. If the result would exceed one that evicts, nothing is written.
 """
@@ -108,7 +108,7 @@ class Reverting:
         prefix = self._keyspace.prefix
         after = None
         self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
-        unseen = {
+        unseen = {  # the earlier keys that have not been found in the present dict yet
             key: item
             for key, item in self._past.items.items()
             if not prefix or (type(key) is str and key.startswith(prefix))
@@ -121,11 +121,12 @@ class Reverting:
                 break
             after = pack_text(str(canonical_key(rows[-1].key)))
         if not prefix:
-            yield from self._compare_rows(waiter, (yield from _rows_of_other_keys(waiter, seconds)), unseen, seconds)
+            rows = yield from _rows_of_other_keys(waiter, seconds)
+            yield from self._compare_rows(waiter, rows, unseen, seconds)
         now = self._past_now()
         found = self.differences
         found += (Deviation(item.key, item, None) for item in unseen.values() if self._can_come_back(item, now))
-        found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
+        found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)  # first what makes room
         added = sum(each.now is None for each in found)
         deleted = sum(each.then is None for each in found)
         return Reverted(added, len(found) - added - deleted, deleted)
@@ -152,6 +153,7 @@ class Reverting:
     def _compare_values(
         self, waiter: Waiter, keys: list[bytes], unseen: dict[Hashable, Item], seconds: float
     ) -> Steps[None]:
+        """Fetch the values of keys that exist in both states, and record those that differ."""
         rows = (yield from asking(waiter, Find(keys), seconds)).rows
         now = self._past_now()  # both clocks are read at one moment, however long the query took
         ahead = waiter.copy.cluster_clock.now() - now
@@ -172,7 +174,7 @@ class Reverting:
         return self._past.coordination.leases.wall_deadline(item.position) if waiter.copy.keeps_wall_deadlines else 0
 
     def _can_come_back(self, item: Item, now: int) -> bool:
-        """Whether an earlier key had no lease, and would not have expired by `now` (rule 2)."""
+        """Whether an earlier key had no lease, and would not have expired by `now`."""
         leases = self._past.coordination.leases
         expiring = leases.expiring.get(item.position)
         return expiring is None or (expiring.lease is None and (leases.deadline(item.position) or 0) > now)
@@ -220,7 +222,7 @@ class Reverting:
         return [(accounts[account], group) for account, group in groups.items() if any(each.then for each in group)]
 
     def _shortage(self, waiter: Waiter, present: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
-        """Describe an evicting quota that the result would exceed, if there is one (rule 5)."""
+        """Describe an evicting quota that the result would exceed, if there is one."""
         weights = weights_at(waiter.copy.feature_level.current)
         at_once = READ_BYTES // UNKNOWN_BYTES
         for quota, group in self._by_evicting_quota(waiter, present):
@@ -251,6 +253,7 @@ class Reverting:
         return size + JOB_BYTES if is_job else size
 
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
+        """Split the differences into commands, and yield each with its size. Deletes and writes are never mixed."""
         most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
         part: list[Deviation] = []
         size = 0
@@ -258,18 +261,21 @@ class Reverting:
         for each in self.differences:
             length = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + (len(each.then.value) if each.then else 0)
             weight = weight_of(each.key)  # so that a token may send each part
-            if part and (keys + weight > KEYS_AT_ONCE or size + length > most or bool(each.then) != bool(part[0].then)):
+            is_full = keys + weight > KEYS_AT_ONCE or size + length > most
+            if part and (is_full or bool(each.then) != bool(part[0].then)):
                 yield part, size
                 part = []
                 size = 0
                 keys = 0
             part.append(each)
-            size = size + length
-            keys = keys + weight
+            size += length
+            keys += weight
         if part:
             yield part, size
 
     def _write_part(self, waiter: Waiter, part: list[Deviation], size: int, seconds: float) -> Steps[None]:
+        """Write some differences with one command. If others have changed any of the keys since the comparison, write
+        again unconditionally, but skip the keys that have a lease by now."""
         checks = [(each.key, each.now) for each in part]
         series = self._past.coordination.queues.series
         written = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
@@ -288,6 +294,7 @@ class Reverting:
             checks = []
 
     def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
+        """Yield the writes that give a key its earlier value, ttl and job, or that delete it."""
         item = difference.then
         coordination = self._past.coordination
         if item is None:
@@ -307,8 +314,8 @@ class Reverting:
 
 
 def _rows_of_other_keys(waiter: Waiter, seconds: float) -> Steps[list[Row]]:
-    """Return the keys that are not strings, without values. No query has pages of those, so all keys have to be listed,
-    unless counting shows that there are none."""
+    """Return the keys that are not strings, without values. No query can page through those, so all keys have to be
+    listed, unless counting shows that there are none."""
     for _ in range(COUNT_TRIES):
         before = yield from asking(waiter, Find([]), seconds)
         strings = yield from asking(waiter, Count(b""), seconds)
@@ -320,10 +327,12 @@ def _rows_of_other_keys(waiter: Waiter, seconds: float) -> Steps[list[Row]]:
 
 
 def _same_value(item: Item, row: Row) -> bool:
-    """Below feature level 4, a write loses its label."""
+    """Whether a key has its earlier value. The codec's label may be missing, because writes lose it below feature level
+    4."""
     return item.value == row.value or without_label(item.value) == row.value
 
 
 def _same_deadline(then: int | None, now: int | None, ahead: int) -> bool:
-    """`ahead` is by how many milliseconds the clock of `now` is ahead of the clock of `then`."""
+    """Whether two deadlines are about equal. `ahead` is by how many milliseconds the clock of `now` is ahead of the
+    clock of `then`."""
     return then == now or (then is not None and now is not None and abs(now - ahead - then) <= SLACK_MS)

@@ -34,7 +34,8 @@ from replidict.runtime.long_work import paced_by_size
 
 def _keys(query: q.Find) -> Iterable[Touch]:
     checked = [] if query.expected is None else [key for key, _ in query.expected.checks]
-    if count_keys(keys := [*query.keys, *checked]) > QUERY_KEYS_MAX:
+    keys = [*query.keys, *checked]
+    if count_keys(keys) > QUERY_KEYS_MAX:
         raise ValueError(TOO_MANY_KEYS)
     return (key_touch(key, writes=False) for key in paced_by_size(keys))
 
@@ -52,7 +53,7 @@ def _queue(query: q.CountJobs) -> list[Touch]:
 
 
 def check_query(access: Access, query: q.Query) -> None:
-    """Raise `AccessDenied` if a token may not ask this (rule 1), or `ValueError` if it exceeds a limit."""
+    """Raise `AccessDenied` if a token may not send this query, or `ValueError` if it exceeds a limit."""
     if type(query) not in TOUCHES:
         access.check(Touch("cluster", f"use the query {type(query).__name__}"))
     for touch in TOUCHES[type(query)].touches(query):
@@ -71,8 +72,10 @@ def answer_for(access: Access, copy: DictCopy, query: q.Query) -> Answer:
 
 
 def _in_full(access: Access, copy: DictCopy, query: q.Query) -> Answer:
-    """Answer a query that reads nothing but what it touches. One that touches nothing has not been checked at all."""
-    access.check(*[*TOUCHES[type(query)].touches(query)] or [Touch("prefix", "", writes=False)])
+    """Answer a query without filtering, because it reads only what it names. A query that names nothing needs the right
+    to read all keys."""
+    touches = [*TOUCHES[type(query)].touches(query)] or [Touch("prefix", "", writes=False)]
+    access.check(*touches)
     return answer_to(copy, query)
 
 
@@ -109,7 +112,8 @@ def _usage(access: Access, copy: DictCopy, query: q.SumUsage) -> Answer:
 
 
 def _without_request(row: Row) -> Row:
-    """Hide who has a job (rule 2), but not that it is running."""
+    """Hide the numbers of a job's request and lease, but not that the job is running. From them, a token's holder could
+    guess the number of another program's next lease."""
     return row if row.job is None else replace(row, job=replace(row.job, request=min(row.job.request, 1), lease=0))
 
 

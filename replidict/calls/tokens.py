@@ -69,7 +69,8 @@ def update(
     seconds: float,
     under: str,
 ) -> Steps[None]:
-    """Change what is given of a token. Raises `KeyError` if there is none with this name."""
+    """Change a token's prefixes or ttl. A `read` or `write` of None, or a `ttl` of `...`, stays as it is. Raises
+    `KeyError` if there is none with this name."""
     if text_of(name, "name", 1).strip().startswith(PREFIX):  # `KeyError` and the log would repeat it
         raise ValueError("give the token's name, not the token itself")
     read = None if read is None else _prefixes_of(read, "read", under)

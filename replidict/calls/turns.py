@@ -45,7 +45,8 @@ LOCK_TTL = 2.0
 """Seconds until a dead process loses its locks."""
 
 ROUNDS = 3
-"""See rule 4. A higher value saves messages, because handing the lock over within a process needs no network."""
+"""A line keeps its lock for at most this many turns per waiting call. A higher value saves messages, because handing
+the lock over within a process needs no network."""
 
 WHOLE = TRANSACT_LOCK
 """The name of the lock for transactions that depend on the whole dict."""
@@ -55,7 +56,8 @@ PREFIX_LOCKS_MAX = 8
 
 
 class Line:
-    """The calls of this process that want one lock, in the order of their arrival (rule 1)."""
+    """The calls of this process that want one lock, in the order of their arrival. The line requests the lock once for
+    all of them, and they take turns while it is held."""
 
     def __init__(self, name: str, locks: LockRequests) -> None:
         self._name = name
@@ -98,7 +100,8 @@ class Line:
         return True
 
     def before_writes(self) -> None:
-        """Release the lock if this is the last turn (rule 4)."""
+        """Release the lock if this is the last turn. The release then shares a batch with the writes, so the next
+        holder already sees them."""
         if self._turns >= self._most_turns or len(self._waiters) == 1:
             self._release()
 
@@ -164,7 +167,8 @@ class Turns:
         self.wanted.update(name for name in names if access is None or access.allows(Touch("lock", name)))
 
     def take(self) -> Steps[bool]:
-        """Wait until it is this call's turn at all `wanted` locks. Returns False if it gives up (rule 3)."""
+        """Wait until it is this call's turn at all `wanted` locks. Returns False if half of its remaining time passes
+        first, or a lock is refused. The call then runs without the locks."""
         now = self._copy.clock()
         until = now + (self._deadline - now) / 2
         self._copy.locks.checks[self._leave_if_late] = None
@@ -177,6 +181,7 @@ class Turns:
         return True
 
     def _await_turn(self, name: str, until: float) -> Steps[bool]:
+        """Join the line for a lock, and wait for this call's turn. Returns False if the time `until` comes first."""
         line = self._lines.get(name)
         if line is None:
             locks = self._copy.locks
@@ -191,13 +196,14 @@ class Turns:
         return False
 
     def _leave_lines_after(self, name: str) -> None:
-        """Leave the lines with later names, in which the call has stood since its previous turn (rule 3)."""
+        """Leave the lines with later names, which the call joined for an earlier run. Staying in them while it waits
+        for this lock could cause a deadlock."""
         for later in [each for each in self._lines if each > name]:
             self._lines[later].leave(self._waiter)
             del self._lines[later]
 
     def before_writes(self) -> None:
-        """Call this just before the writes are sent (rule 4)."""
+        """Call this just before the writes are sent, so that locks can be released in the same batch."""
         for line in [*self._lines.values()]:
             line.before_writes()
 
@@ -213,7 +219,7 @@ class Turns:
 
     def _leave_if_late(self) -> None:
         if self._copy.clock() >= self._deadline:
-            self.leave()  # rule 2
+            self.leave()  # the body may hang, and must not block the other calls
 
 
 def _prefix_locks(reads: ReadSet, access: Access | None) -> list[str]:

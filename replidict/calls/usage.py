@@ -15,7 +15,7 @@ from replidict.options import Seconds
 from replidict.status import Usage
 
 FEW_KEYS = 1000
-"""So many keys can be counted on an event loop."""
+"""Up to this many keys are few enough to be counted on an event loop."""
 
 KEYS_PER_SECOND = 10_000
 """How fast even a busy node counts. By default, the caller allows for that, on top of the dict's timeout."""

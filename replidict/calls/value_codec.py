@@ -156,6 +156,7 @@ class ValueCodec:
             return True if self.is_faithful else None
 
     def _has_changed(self, data: bytes, value: object) -> bool | None:
+        """Like `has_changed`, but the program's codec or `__eq__` may raise an exception."""
         codec = self.codec
         encoded = codec.encode(value)
         if encoded == data:
@@ -168,8 +169,9 @@ class ValueCodec:
         if value == original:
             return None
         # A codec may have random output, and a class may be compared by identity. One of the two must be reliable.
-        twin = codec.decode(data)
-        return True if original == twin or codec.encode(original) == codec.encode(twin) else None
+        again = codec.decode(data)
+        is_reliable = original == again or codec.encode(original) == codec.encode(again)
+        return True if is_reliable else None
 
 
 def _flag_of(given: object, name: str, inherited: bool | None) -> bool | None:
@@ -238,7 +240,9 @@ class TypedCodec(ValueCodec):
         codec = self.for_view(whole)
         encoded = []
         for key, value in pairs:
-            encoded.append((whole.encode(key), data := codec.encode(value, key)))
+            encoded_key = whole.encode(key)
+            data = codec.encode(value, key)
+            encoded.append((encoded_key, data))
             if self.warns_of_unknown:
                 codec.over(whole.peek(key), data, key, value)
         return encoded
@@ -257,7 +261,7 @@ class TypedCodec(ValueCodec):
                 self._keyspace.warned.once(
                     ("keep_unknown", owner, name),
                     f"the value for {self._where(key)} lacks the field {brief(name)} of the record {brief(source)} "
-                    f"from which it seems to stem, because {self._converter.name} doesn't know that field. "
+                    f"from which it seems to be copied, because {self._converter.name} doesn't know that field. "
                     "keep_unknown=True keeps it only if you overwrite the record in place. To move or copy the data, "
                     "use a view with type=Any. To drop the field, write through a view with keep_unknown=False",
                 )
@@ -318,7 +322,7 @@ class TypedCodec(ValueCodec):
 
         for each in unknown:
             each.keep()
-        if changes_value():
+        if changes_value():  # add the fields one by one, to find those that must be left out
             for each in reversed(unknown):
                 each.drop()
             for each in unknown:
@@ -353,6 +357,7 @@ def needs_key(data: bytes) -> NoReturn:
 def _decode(
     codec: Codec, converter: Converter, keyspace: Keyspace, reads: RecentReads | None, key: object, data: bytes
 ) -> Any:
+    """Decode a value, and convert it to the view's type. Raises `DecodingError` if it doesn't fit."""
     plain = value_of(codec.decode, key, data)
     try:
         value = converter.load(plain)

@@ -1,6 +1,7 @@
-"""The mutable values that a transaction's body has read. `Writeback` stores their changes, and `Copies` warns of them.
+"""Tracks the mutable values that a transaction's body has read, to notice if the body changes them in place.
+`Writeback` stores such changes, and `Copies` warns that they are lost.
 
-Both are told of each value that the body reads, stores or deletes, and `finish` when the body has ended.
+The transaction reports to them each value that the body reads, stores or deletes, and calls `finish` at the end.
 """
 
 from __future__ import annotations
@@ -100,8 +101,9 @@ class Assignments:
                 self._changed[identity] = each
 
     def _with_reused_part(self) -> Iterator[_Object]:
-        """Yield the changed objects of which this run has assigned a part. That shows if it changes the part again. A
-        run that assigns the same value as the earlier one does not build on its change, though."""
+        """Yield the objects that an earlier run has changed, and of which this run has assigned a part, such as a
+        nested list. That is noticed only if this run changes the part again. An object is skipped if this run has
+        assigned the same value as the earlier run, because it then doesn't build on the change."""
         by_key: dict[Hashable, set[bytes]] = {}
         for each in self._assigned.values():
             by_key.setdefault(each.source.full_key, set()).add(each.source.data)
@@ -177,6 +179,7 @@ class Writeback:
             self._store_changes(full_key)
 
     def _store_changes(self, full_key: Hashable) -> None:
+        """Store a key's objects that have changed. One that only may have changed is stored unless it is outdated."""
         objects = self._objects[full_key]
         in_doubt = []
         for each in objects:
@@ -214,7 +217,8 @@ def _present_data(source: ValueSource, writes: Mapping[Hashable, Any]) -> bytes 
 
 
 class Copies:
-    """By default: returns copies, and warns at the end of one that was changed and then dropped."""
+    """The default: each read returns a new copy. At the end, warns if the body has changed a copy and then dropped
+    it."""
 
     def __init__(self, warned: Warned, writes: Mapping[Hashable, Any]) -> None:
         self._warned = warned

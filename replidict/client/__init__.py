@@ -1,1 +1,2 @@
-"""Uses the node of another process: with a copy of the dict and a link, or with single requests (`rpc`)."""
+"""Code for a process that uses another process's node, either with its own copy of the dict or by single requests
+(`rpc`)."""

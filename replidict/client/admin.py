@@ -80,7 +80,7 @@ class RemoteAdmin:
         """Send the node a request, and return its answer. Returns None if the node has exited or does not answer in
         time.
 
-        If `lasting` is set, wait as long as the node keeps sending its status (rule 3).
+        If `lasting` is set, wait as long as the node keeps sending its status.
         """
         copy = self.copy
         deadline = clock() + seconds

@@ -46,7 +46,8 @@ class ConnectedAdmin(RemoteAdmin):
 
     @override
     def change(self, change: Change, seconds: float) -> None:
-        """A node that is removed stops before it can answer, so ask another one."""
+        """Change the members. To remove the node that this process uses, first move to another one, because a removed
+        node stops before it can answer."""
         if isinstance(change, RemoveMember) and not in_node_thread():
             self.copy.look(partial(self._avoid, change.address))
         super().change(change, seconds)
@@ -137,7 +138,8 @@ class ConnectedRunner(RemoteRunner):
 
     @override
     def after_fork(self) -> None:
-        """A child that gets a token of its own can use the dict even if the parent's token has ended."""
+        """Prepare the copy for a forked child. If the child gets a token of its own, it can use the dict even if the
+        parent's token has ended."""
         if self._security.token_function is not None and isinstance(self.copy.failure, AccessDenied):
             self.copy.failure = None
             self.stop_callbacks = StopCallbacks()

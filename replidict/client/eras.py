@@ -1,15 +1,15 @@
 """Notices when the memory of a connected process may have been restored from a snapshot.
 
 A snapshot can be restored several times, as with Lambda's SnapStart or a cloned virtual machine. The processes that
-result are *twins*: they have the same session and leases, and the cluster can't tell them apart. So a process divides
-its life into *eras*, and shares with its twins only what it has from earlier ones.
+result are *twins*: they have the same session and leases, and the cluster can't tell them apart. So after anything that
+may have been a restore, a process uses a new session and new leases. The time between two such events is an *era*.
 
 Rules:
 
 1. A new era begins when a connection is lost or made, and after a gap in the wall clock. The monotonic clock may stand
    still while the process is saved. Most eras begin without a restore, so a new one must cost little.
-2. New writes get a session of the present era (see `local_copy.proposals`), and new locks such a lease (see
-   `local_copy.leases`).
+2. New writes never use a session from an earlier era (see `local_copy.proposals`), and new locks never use a lease from
+   an earlier era (see `local_copy.leases`).
 3. Ids come from the system's randomness, because twins also have the same counters and seeds.
 """
 

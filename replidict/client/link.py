@@ -95,7 +95,8 @@ class NodeLink(ABC):
     is_leader = False
     copy: LinkedCopy
     era: Callable[[], object] | None = None
-    """Returns the present era, if this process may have twins (see `eras`)."""
+    """Only in a connected process: returns an object that changes whenever the process's memory may have been restored
+    from a snapshot (see `eras`)."""
 
     def __init__(
         self, machine: StateMachine, poller: Poller, address: str, clock: Callable[[], float], rng: random.Random
@@ -123,7 +124,7 @@ class NodeLink(ABC):
         """The number of the node's route to the leader, as last reported on this connection."""
         self._machine = machine
         self._inherited: tuple[int, str | None] = 0, None  # in a forked child, the parent's `position`
-        self._unverified = 0  # the index that the current connection has yet to confirm (rule 3)
+        self._unverified = 0  # this copy's index, until a read index on this connection has reached it
         self._connections = 0
         self._number = 0
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
@@ -157,8 +158,9 @@ class NodeLink(ABC):
         """This copy includes every write that was acknowledged before this time."""
 
     def route(self) -> object:
-        """Return a value that identifies the current route to the leader, or None if there is no route (rule 1).
-        There is none before the first state, whose arrival would make this process open its session a second time."""
+        """Return a value that identifies the current route to the leader, or None if there is no route. It changes
+        whenever commands may have been lost. There is no route until the first state has arrived, because its arrival
+        would make this process request its session a second time."""
         return None if self._route is None or not self.copy.has_state else (self._connections, self._route)
 
     def has_room(self, size: int) -> bool:
@@ -198,7 +200,8 @@ class NodeLink(ABC):
             answer(None)
 
     def _verify(self, read_index: int) -> None:
-        """Raise `StorageError` if the cluster's log is shorter than this copy's (rule 3)."""
+        """Raise `StorageError` if the cluster's log is shorter than this copy's. That happens if the cluster's
+        directories were replaced with older copies."""
         if read_index < self._unverified:
             raise StorageError(
                 f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
@@ -385,7 +388,9 @@ def program_name() -> str:
     module = getattr(sys.modules.get("__main__"), "__spec__", None)
     program = module.name.removesuffix("__main__").rstrip(".") if module else ""
     program = program or os.path.basename("".join(sys.argv[:1]))
-    return printable(f"{socket.gethostname()}:{os.getpid()} {'python' if program[:1] in ('', '-') else program}")
+    if program[:1] in ("", "-"):  # an interactive session, or `python -c`
+        program = "python"
+    return printable(f"{socket.gethostname()}:{os.getpid()} {program}")
 
 
 def decoded(decode: Callable[[Body], Decoded], body: Body) -> Decoded:

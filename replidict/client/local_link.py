@@ -104,8 +104,8 @@ class LocalLink(NodeLink):
         if self.refusal is not None:
             return ReplidictError(self.refusal)
         return ReplidictError(
-            f"no process on this machine has served this directory for {seconds:g} s: start one that "
-            "has the address= of this node, or `replidict serve`, or see why it does not answer"
+            f"no process on this machine has served this directory for {seconds:g} s: start `replidict serve`, or a "
+            "program that opens it with address=. If one is running, check why it does not answer"
         )
 
     @property
@@ -140,6 +140,7 @@ class LocalLink(NodeLink):
         return report is not None and report.confirmed_at is not None and self.last_applied >= report.confirmed_at
 
     def _keep_connected(self) -> None:
+        """Drop a dead connection. Without a connection, look for a node every `SEEK_EVERY` seconds."""
         if self.connection is not None and self.connection.dead:
             if self.accepted:
                 logger.info("%s: the process that runs the node is gone: looking for another", self.address)
@@ -185,6 +186,7 @@ class LocalLink(NodeLink):
         )
 
     def _on_message(self, body: bytearray) -> None:
+        """Handle a message from the node. Those that don't concern the link itself are passed to the copy."""
         message: msg.FromNode = decoded(msg.decode_from_node, body)
         self._silence = 0.0
         match message:

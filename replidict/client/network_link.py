@@ -10,8 +10,8 @@ Rules:
 2. It leaves a node that is silent, without a leader, behind or slow (see `node_judge`).
 3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
    *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
-4. The first copy is shown to readers once it is current. If its node is not, the process takes the copy on to the other
-   nodes. If it finds no current one in time, it shows what it has, with a warning.
+4. The first copy is shown to readers once it is current. If its node is not current, the process keeps the copy and
+   tries the other nodes. If it finds no current one in time, it shows what it has, with a warning.
 5. Renewals and pings that are overdue are repeated on a `SideConnection`. A node can't answer what is stuck
    behind a large write. Meanwhile, that write's progress and the answers on the side show that the node is alive.
 6. It returns to a given address when that is healthy (see `way_back`), but not during a large transfer, or while it
@@ -220,9 +220,9 @@ class NetworkLink(NodeLink):
             self._return_if_possible(now)
 
     def _return_if_possible(self, now: float) -> None:
-        """Move to a given address, if one has passed its trial (rule 6)."""
+        """Move back to one of the addresses that the program gave, if one has proved healthy (see `way_back`)."""
         may_move = not (self._changes or self._judge.is_excused)
-        if (found := self._way_back.step(self._hello_for_trial, self.last_applied, may_move=may_move)) is not None:
+        if (found := self._way_back.step(self._hello_for_probe, self.last_applied, may_move=may_move)) is not None:
             host, connection = found
             host.avoid(AVOID_AFTER_RETURN, now)
             self.lost()
@@ -230,12 +230,12 @@ class NetworkLink(NodeLink):
 
     @cached_property
     def _ping_interval(self) -> float:
-        """A node may have a thousand idle processes with partial copies."""
+        """The seconds between pings. Partial copies ping less often, because a node may have a thousand idle ones."""
         return PING_INTERVAL if self.copy.prefixes is None else 2 * PING_INTERVAL
 
     def _ping(self, now: float) -> None:
         self._ping_at = now + self._ping_interval
-        self._eras.current()  # so that an idle time is no gap
+        self._eras.current()  # so that idle time doesn't look like a gap in the wall clock
         if self.post(msg.Ping(now)):
             self._judge.on_ping(now)
         if self._judge.needs_side_ping and self.copy.is_readable:
@@ -246,7 +246,8 @@ class NetworkLink(NodeLink):
         return min(SEARCH_FOR, self._timeout / 2)
 
     def _show_if_current(self, now: float) -> None:
-        """Show the first copy, or look for a node that can bring it up to date (rule 4)."""
+        """Show the first copy, or look for a node that can bring it up to date. If none is found in time, show the old
+        copy with a warning."""
         if self._loaded_at is None:
             self._loaded_at = now
         health = self._judge.health
@@ -256,8 +257,8 @@ class NetworkLink(NodeLink):
             return
         is_over = now >= self._loaded_at + self._search_for
         if not is_over and self._arrived_at is not None and not health.is_current:
-            has_had_its_time = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
-            if self._route is None or has_had_its_time:
+            node_has_timed_out = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
+            if self._route is None or node_has_timed_out:
                 if self.search.has_untried:
                     self.move_on("it is not current")
                 else:
@@ -322,14 +323,14 @@ class NetworkLink(NodeLink):
         has_copy = self.copy.has_state
         return msg.Connect(msg.VERSION, THIS.version, identity, applied, has_copy, now, THIS.level, term_id)
 
-    def _hello_for_trial(self) -> msg.Connect:
+    def _hello_for_probe(self) -> msg.Connect:
         hello = self._hello(self.clock())
         return msgspec.structs.replace(hello, subscribe=msg.Subscribe([], []), program=program_name())
 
     @override
     def send(self, command: bytes) -> bool:
-        """The node would drop the connection for an oversized message. So replace its command, as the node replaces
-        one that is too large for its options. The write then fails, instead of being sent again and again."""
+        """Send a command, or an empty batch in its place if it is too large for one message. The node would drop the
+        connection for such a message. This way, the write fails instead of being sent again and again."""
         fits = self.connection is None or len(command) + BESIDE_COMMAND <= self.connection.max_bytes
         return super().send(command if fits else without_operations(command))
 
@@ -339,6 +340,7 @@ class NetworkLink(NodeLink):
             self._side.send(body)
 
     def _on_message(self, body: bytearray) -> None:
+        """Handle a message from the node. Those that don't concern the link itself are passed to the copy."""
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         match message:
             case msg.Pong():
@@ -366,8 +368,8 @@ class NetworkLink(NodeLink):
     def _note_secret(self, address: str, is_old: bool) -> None:
         if is_old and not self._old_secret:
             why = (
-                f"uses a secret that {address} still accepts, but that is not its first. If the cluster's secret is "
-                "being changed, restart this program with the new one before the old one is removed"
+                f"uses a secret that {address} still accepts, but that is not first in its list. If the cluster's "
+                "secret is being changed, restart this program with the new one before the old one is removed"
             )
             self._log_throttle.log("old secret", self.clock(), why)
         self._old_secret = is_old
@@ -388,7 +390,8 @@ class NetworkLink(NodeLink):
 
     @override
     def on_status(self, message: msg.NodeStatus) -> None:
-        """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
+        """Store a status report, and learn the members from it. A node without a leader may have an outdated list, so
+        it can only add to them."""
         is_new_term = message.status.term > self.term
         self._judge.on_status(self.clock(), has_leader=message.route is not None, is_new_term=is_new_term)
         super().on_status(message)

@@ -1,11 +1,13 @@
-"""Tells whether the node of a connected process is current, which a node that answers need not be.
+"""Decides whether the node of a connected process is current. A node may answer pings although it is far behind its
+cluster.
 
 Rules:
 
 1. A node is current if its answer to a ping says that its copy is recent.
 2. Otherwise, it may only have a long heartbeat interval, or be applying entries. So the process requests a read index,
    and the node is current once it has applied the log up to there.
-3. The lag is counted in the timestamps of answered pings. So a slow line between process and node is no lag.
+3. The lag is measured with the times at which the answered pings were sent. So a slow network between the process and
+   the node doesn't count as lag.
 """
 
 from __future__ import annotations
@@ -26,13 +28,13 @@ class NodeHealth:
         """A copy that has applied the log up to this index was current at some time since the connection was made."""
         self.is_current = True
         """False while the node has to prove that it is current."""
-        self._doubted_at = -inf  # since when it has had to
+        self._doubted_at = -inf  # when `is_current` last became False
         self._read_index: int | None = None
         self._asked_at = -inf  # when the last answered ping was sent
 
     @property
     def lag(self) -> float:
-        """For how many seconds the node has failed to prove that it is current (rule 3)."""
+        """For how many seconds the node has failed to prove that it is current."""
         return 0.0 if self.is_current else max(self._asked_at - self._doubted_at, 0.0)
 
     @property
@@ -55,7 +57,7 @@ class NodeHealth:
             self._doubted_at = now
 
     def on_read_index(self, index: int | None) -> None:
-        """Note the index that the node must reach (rule 2)."""
+        """Note a read index. The node is current once it has applied the log up to there."""
         if index is not None and self.needs_read_index:
             self._read_index = index
             self._note_current(index)

@@ -1,13 +1,15 @@
-"""Decides when a connected process leaves its node. This module has no sockets or clock of its own.
+"""Decides when a connected process leaves its node for another one, because the node is silent, has no leader, is
+behind or is slow. This module has no sockets or clock of its own.
 
 Rules:
 
 1. Time in which this process was paused never counts (see `running_clock`).
 2. The process leaves a node that has been silent, without a leader, or behind (see `node_health`) for `FAILOVER_AFTER`
    seconds.
-3. It also leaves when its oldest unanswered ping or write is `PATIENCE` seconds old, although bytes may be arriving.
-4. A write counts only while the way from the process to the leader is slow, and `SLOWER` times as slow as the way from
-   the leader to its majority. Otherwise the write would wait just as long on any other node.
+3. It also leaves when its oldest unanswered ping or write is `ANSWER_TIMEOUT` seconds old, although bytes may be
+   arriving.
+4. An unanswered write counts only while the path from the process to the leader is slow, and `SLOWER` times as slow as
+   the path from the leader to its majority. Otherwise the write would wait just as long on any other node.
 5. No answer is overdue while a large transfer makes progress (see `transfers`).
 6. Moving doesn't help if all nodes are behind, or if the process's own line is slow. So each move away from a node that
    is behind or late doubles the tolerance for that fault, but not for the other one. Both are reset when a current node
@@ -33,23 +35,25 @@ from replidict.messages.copy_messages import Pong
 from replidict.transport.timeouts import PING_INTERVAL
 
 FAILOVER_AFTER = 2.0
-"""How long a node may be silent, without a leader, or behind, in seconds (rule 2)."""
+"""How long a node may be silent, without a leader, or behind, in seconds."""
 
 SHORTEST_STAY = 0.5
 """How long the process stays with a node that has no leader either, in seconds. In a long outage, this grows to
 `FAILOVER_AFTER`, so that the nodes are not kept busy with handshakes."""
 
-PATIENCE = 3.0
-"""How long a ping or a write may go unanswered, in seconds (rule 3)."""
+ANSWER_TIMEOUT = 3.0
+"""How long a ping or a write may go unanswered, in seconds. This doubles each time that the process leaves a node for
+that reason."""
 
 PROMPT = 1.0
 """An answer that takes more than this many seconds is late."""
 
 SLOWER = 4
-"""A link is blamed for a late write only if it is this many times as slow as the leader's links (rule 4)."""
+"""A link is blamed for a late write only if it is this many times as slow as the leader's links."""
 
 WELL_AFTER = 16.0
-"""After this many seconds without trouble, the tolerance is reset (rule 6). No longer lag is ever tolerated."""
+"""After this many seconds without trouble, the doubled limits for lag and for answers are reset. It is also the longest
+lag that is ever tolerated."""
 
 
 class Verdict(NamedTuple):
@@ -67,8 +71,8 @@ class NodeJudge:
     """
 
     def __init__(self, now: float, has_other: Callable[[], bool], is_loading: Callable[[], bool]) -> None:
-        """`has_other` tells whether the process knows another node, and `is_loading` whether its node is in the middle
-        of sending the whole state."""
+        """`has_other` returns whether the process knows another node, and `is_loading` whether its node is in the
+        middle of sending the whole state."""
         self.clock = RunningClock(now)
         """The caller must call its `step` before it asks for a verdict."""
         self._has_other = has_other
@@ -79,7 +83,7 @@ class NodeJudge:
         self.on_connected(now)
 
     def _reset_tolerance(self) -> None:
-        self._patience = PATIENCE
+        self._answer_timeout = ANSWER_TIMEOUT
         self._tolerated_lag = FAILOVER_AFTER
 
     # -- what happens -------------------------------------------------------------------------------------------------
@@ -145,7 +149,8 @@ class NodeJudge:
         self.transfers.on_part(transfer, self.clock.at(now))
 
     def observe(self, connection: DialedConnection, writes: InFlight | None, received: int) -> None:
-        """Look at what is on its way. `received` grows with each whole entry or update. Call this before each ping."""
+        """Record the progress of the writes and messages that are in transit. `received` grows with each whole entry or
+        update. Call this before each ping."""
         clock = self.clock
         transfers = self.transfers
         since, size = writes or (inf, 0)
@@ -154,14 +159,14 @@ class NodeJudge:
             transfers.on_next_write(clock.now)
         transfers.observe_upload(size, clock.at(since), connection.progress, clock.now)
         transfers.observe_download(connection.arriving, received, clock.at(connection.received_at), clock.now)
-        transfers.forget_parts(clock.now - self._patience)
+        transfers.forget_parts(clock.now - self._answer_timeout)
         self._heard_at = max(self._heard_at, transfers.uploaded_at)
 
     # -- verdicts -----------------------------------------------------------------------------------------------------
 
     def judge_node(self, received_at: float) -> Verdict | None:
-        """Return why to leave the node now, if rule 2 says so. Call this in each step, with the time at which the last
-        bytes have arrived."""
+        """Return a verdict if the node has been silent, without a leader or behind for too long. Call this in each
+        step, with the time at which the last bytes have arrived."""
         heard_at = self.clock.at(received_at)
         if heard_at > self._heard_at:
             self._heard_at = heard_at
@@ -185,21 +190,21 @@ class NodeJudge:
         return None
 
     def judge_answers(self, ping_interval: float, *, is_readable: bool) -> Verdict | None:
-        """Return why to leave the node now, if rule 3 says so. Call this after `observe`. `is_readable` says whether
-        the process has shown its first copy."""
+        """Return a verdict if a ping or a write has gone unanswered for too long. Call this after `observe`.
+        `is_readable` says whether the process has shown its first copy."""
         now = self.clock.now
         if self._is_loading() or not is_readable:
             self._excuse(now)
         elif not self._has_leader:  # the node gets to answer one ping under its next leader
-            self._excuse(now + ping_interval + PING_INTERVAL - self._patience)
+            self._excuse(now + ping_interval + PING_INTERVAL - self._answer_timeout)
         self._excuse(self.transfers.advanced_at)
         if now < self._overdue_at or not self._has_other():
             return None
         why = (
-            f"an answer has been overdue for {self._patience:g} s, so the link to it, or from it to the leader, is "
-            "slow or loses packets"
+            f"an answer has been overdue for {self._answer_timeout:g} s, so the link to it, or from it to the leader, "
+            "is slow or loses packets"
         )
-        self._patience *= 2
+        self._answer_timeout *= 2
         return self._leave_slow_node(why)
 
     @property
@@ -216,11 +221,12 @@ class NodeJudge:
         return self._overdue_at + self.clock.paused
 
     def _leave_slow_node(self, why: str) -> Verdict:
-        """Return the verdict, and keep the raised tolerance for the next node (rule 6)."""
+        """Return the verdict, and keep the doubled limit for the next node, which may be just as slow."""
         self._troubled_at = self.clock.now
         return Verdict(why, is_slow=True)
 
     def _excuse(self, until: float) -> None:
+        """Don't count the time before `until` towards the timeout for an answer."""
         self._excused_until = max(self._excused_until, until)
 
     @property
@@ -239,11 +245,11 @@ class NodeJudge:
             oldest = min(oldest, self._oldest_write)
         if oldest == inf:
             return inf
-        return max(self.clock.at(oldest), self._excused_until) + self._patience
+        return max(self.clock.at(oldest), self._excused_until) + self._answer_timeout
 
     @property
     def _links_delay_writes(self) -> bool:
-        """Whether a link may be what delays the writes (rule 4)."""
+        """Whether a slow link may be what delays the writes, so that another node might do better."""
         unanswered_for = self.clock.at(self._pings[-1]) - self.clock.at(self._pings[0]) if self._pings else 0.0
         return self._is_slow(max(self._staleness, unanswered_for))
 
@@ -259,7 +265,8 @@ class NodeJudge:
 
     @property
     def is_excused(self) -> bool:
-        """Whether the node has just had an excuse, such as a large transfer that a move would make start over."""
+        """Whether the node has just had a good reason for late answers, such as a large transfer. That would have to
+        start over on another node."""
         return self.clock.now < self._excused_until + PROMPT
 
     @property
@@ -270,7 +277,8 @@ class NodeJudge:
         return is_behind_upload or now >= self._answered_at + FAILOVER_AFTER
 
     def link_lag(self) -> float | None:
-        """Return how old the leader's news was in the last pong, if a link is to blame (rule 4). Thread-safe."""
+        """Return how far behind the leader the last pong was, in seconds, or None unless a slow link is the cause.
+        Thread-safe."""
         seconds = self._staleness
         return seconds if self._is_slow(seconds) and seconds < inf else None
 

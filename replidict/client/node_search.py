@@ -15,8 +15,8 @@ Rules:
    from that one, rule 4 applies.
 6. DNS may be down when the process needs another node. So the members' names are looked up as soon as they are known,
    and again every few minutes. Each keeps its targets until another lookup succeeds.
-7. The hosts of the given addresses come before those of rule 2. But each does so only once until a node has served the
-   process again, so that they can't shut out the others.
+7. The hosts of the addresses that the program gave are tried first, despite rule 2. But each gets that preference only
+   once until a node has served the process again, so that they can't shut out the others.
 8. A host that was left for being slow is avoided for a while: it is not preferred, and the process doesn't return to it
    (see `way_back`). Neither does it return twice in quick succession. The time doubles while the trouble continues.
 """
@@ -42,14 +42,14 @@ LOOKUP_RETRY = 30.0  # seconds before a name without targets is looked up again,
 LOOKUP_REFRESH = 300.0  # the same for a name with targets
 LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
 
-AVOID_AFTER_RETURN = 10.0  # seconds (rule 8)
-AVOID_IF_SLOW = 60.0  # seconds
+AVOID_AFTER_RETURN = 10.0  # seconds before the process may return to the same given host again
+AVOID_IF_SLOW = 60.0  # seconds for which a host is avoided after it was left for being slow
 AVOID_AT_MOST = 600.0  # seconds
 FORGIVEN_AFTER = 60.0  # if a host has not been avoided for this many seconds, the doubling starts over
 
 FOREIGN = (
     "it refuses the token, but belongs to another cluster, or something in between intercepts the connection. If the "
-    "cluster was founded again, connect with a new token"
+    "cluster was created anew, connect with a new token"
 )
 RESTORED = "the cluster was restored or recovered, and doesn't know this token. Connect again with a new token"
 
@@ -107,7 +107,7 @@ class Host:
     avoided_until: float = -inf
 
     def avoid(self, seconds: float, now: float) -> None:
-        """Avoid this host for at least so long (rule 8)."""
+        """Avoid this host for at least `seconds`. The time doubles if the host was also avoided recently."""
         if now < self.avoided_until + FORGIVEN_AFTER:
             seconds = max(seconds, 2 * self.avoided_for)
         self.avoided_for = min(seconds, AVOID_AT_MOST)
@@ -135,11 +135,12 @@ class NodeSearch:
         self.addresses = list(given)
         """The given addresses, followed by those that were learned from a node."""
         self.trusted = set(given)
-        """The addresses that are known to mean this cluster (rule 4)."""
+        """The addresses that are known to mean this cluster. A refusal from any other address proves nothing."""
         self.identity = ""
         """The identity of the cluster, once a node has accepted this process."""
         self.served_at = -inf
-        """When the process last had a node that was current (rule 7)."""
+        """When the process last had a node that was current. A given host is preferred only if it has not been tried
+        since."""
         self._names: dict[str, _Name] = {}
         self._hosts: dict[Any, Host] = {}  # by target
         self._attempt_at = -inf
@@ -203,8 +204,8 @@ class NodeSearch:
 
     def step(self, now: float) -> tuple[Host, DialedConnection] | None:
         """Begin another attempt if one is due, and return a connection that has opened. The other attempts continue
-        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone (rule 4), and
-        `AccessDenied` if its token is (rule 5)."""
+        until `end_attempts` is called. Raises `StorageError` if the process's cluster has been replaced by another one,
+        and `AccessDenied` if the cluster no longer accepts its token."""
         self._resolve(now, self.addresses)
         ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
         if ready and now >= self._attempt_at and not self._awaits_names(now):
@@ -237,7 +238,7 @@ class NodeSearch:
     def _is_wanted(self, host: Host, now: float) -> bool:
         return now >= host.avoided_until and self.is_given(host)
 
-    def choose_for_trial(self, now: float) -> Host | None:
+    def choose_for_probe(self, now: float) -> Host | None:
         """Return the given host whose turn it is, unless all are avoided. Also look up the given names again, because a
         node may come back on another machine."""
         self._resolve(now, self.given)
@@ -249,7 +250,8 @@ class NodeSearch:
         return host
 
     def _raise_if_cluster_is_gone(self) -> None:
-        """Raise `StorageError` if another cluster has taken its place, unless DNS may yet lead elsewhere (rule 4)."""
+        """Raise `StorageError` if another cluster has taken the place of this process's cluster, unless DNS may yet
+        lead elsewhere."""
         if any(name.targets and name.asked_at is not None for name in self._names.values()):
             return
         for address, refusal in self._trusted_failures(StorageError):
@@ -257,7 +259,8 @@ class NodeSearch:
                 raise StorageError(f"the node {address} refuses this process: {refusal}")
 
     def _judge_refusal(self, host: Host, connection: DialedConnection, error: AccessDenied) -> ReplidictError:
-        """Return why a host that refuses the token has failed, or raise `AccessDenied` if that is final (rule 5)."""
+        """Return why a host that refuses the token has failed, or raise `AccessDenied` if the refusal comes from this
+        process's own cluster, and so is final."""
         if not self.identity:
             return error
         if connection.is_refused_by(self.identity):
@@ -266,7 +269,8 @@ class NodeSearch:
         return StorageError(RESTORED) if connection.is_refused_by(self.origin) else ReplidictError(FOREIGN)
 
     def look_ahead(self, now: float) -> None:
-        """Look up the names that have no targets or old ones, while the process has a node (rule 6)."""
+        """Look up the names that have no targets or old ones, while the process still has a node. DNS may be down by
+        the time it needs another one."""
         wanted = [
             address
             for address in self.addresses
@@ -353,13 +357,13 @@ class NodeSearch:
                 name.failure = None
 
     def on_pause(self, seconds: float) -> None:
-        """Give the attempts more time, because this process did not run for so long."""
+        """Give the attempts more time, because this process was paused for `seconds`."""
         for host in self._hosts.values():
             if host.attempt is not None:
                 host.tried_at += seconds
 
     def end_attempts(self) -> None:
-        """Give up on the attempts that are still under way."""
+        """Cancel the attempts that are still under way."""
         for host in self._hosts.values():
             _end_attempt(host)
 

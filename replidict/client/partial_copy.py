@@ -1,4 +1,5 @@
-"""The copy of a process that keeps only the keys with certain prefixes (`copy=`). It applies effects, not the log.
+"""The copy of a process that keeps only the keys with certain prefixes (`copy=`). Instead of the log, its node sends it
+*effects*: the changes to those keys, and the answers to its calls. They arrive in groups, called *updates*.
 
 Rules:
 
@@ -100,7 +101,7 @@ class PartialCopy(RemoteCopy):
         self._next_number = count(1).__next__
         self.reads = RemoteReads(link, machine.coordination, wake, self._next_number, self.before_sending)
         self._watches = RemoteWatches(machine, self._options, self._next_number)
-        self._pins: dict[int, bytes] = {}
+        self._pins: dict[int, bytes] = {}  # single keys that are copied besides the prefixes (see `DictCopy.pin`)
         self._pinned: set[Hashable] = set()  # the keys of the pins that the node knows
         self._new_pins: deque[int] = deque()
         self._ended_pins: deque[int] = deque()
@@ -112,7 +113,7 @@ class PartialCopy(RemoteCopy):
         self._generation: int | None = None
         self._catching_up: tuple[Read, float] | None = None  # a barrier, and when to stop waiting for it
         self._token_ended: AccessDenied | None = None
-        self._waits_for_level = False  # rule 5
+        self._waits_for_level = False  # whether the node sends the log, because the feature level is too low
         self.locks.standing_of = self._standing_of
 
     @override
@@ -191,6 +192,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def subscription(self) -> msg.Subscribe:
+        """Describe this process's prefixes, watches, pins, leases and lock requests for a new node."""
         self._forget_ended()
         self._new_pins.clear()
         prefixes = [*map(pack_text, self._wanted)]
@@ -209,14 +211,14 @@ class PartialCopy(RemoteCopy):
 
     @override
     def before_sending(self) -> None:
-        """Send new watches and pins (rule 3)."""
+        """Send new watches and pins, so that they see the effect of the write or read that follows."""
         if self._must_subscribe:
             numbers = [self._new_pins.popleft() for _ in range(len(self._new_pins))]
             self.link.post(msg.Subscribe(self._watches.take_new(), self._pin(numbers)))  # or with the next connection
 
     @property
     def _must_subscribe(self) -> bool:
-        """Whether there are new watches or pins, and a node that can be told of them."""
+        """Whether there are new watches or pins, and a node to send them to."""
         return self.has_state and self.link.accepted and bool(self._new_pins or self._watches.new)
 
     def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
@@ -237,12 +239,14 @@ class PartialCopy(RemoteCopy):
 
     @override
     def step(self) -> None:
+        """If only reads and writes are waiting or were answered, take a short step that just sends them. Otherwise take
+        a full step, which also checks the link, the leases and the watches."""
         proposals = self.proposals
         is_for_calls = self._has_replies or proposals.waiting or self.reads.new
         has_more = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
         self._has_replies = False
-        # A lost connection must end the era before the next batch is made (see `eras`).
-        if is_for_calls and not has_more and self.clock() < self._due and self._is_connected():  # rule 8
+        # A lost connection needs a full step before the next batch, which must use a new session (see `eras`).
+        if is_for_calls and not has_more and self.clock() < self._due and self._is_connected():
             self._was_short = True
             if proposals.waiting or proposals.unsent:
                 proposals.step()
@@ -259,6 +263,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def idle_until(self) -> float:
+        """After a short step, reuse the time that was computed after the last full step."""
         if not self._was_short:
             due = -inf if self._needs_full_step or self._must_subscribe else super().idle_until()
             self._due = min(due, self.clock() + LONGEST_PAUSE)
@@ -291,6 +296,7 @@ class PartialCopy(RemoteCopy):
 
     @override
     def on_message(self, message: msg.ForCopy) -> None:
+        """Handle the messages that are specific to a partial copy, and pass the others to `RemoteCopy`."""
         if isinstance(message, msg.Effects):
             self._on_effects(decoded(fx.decode_effects, message.effects))
             return
@@ -323,11 +329,13 @@ class PartialCopy(RemoteCopy):
 
     @override
     def show_copy(self) -> None:
-        """Raise `AccessDenied` instead if a copied prefix would look empty, even once the node is current (rule 7)."""
+        """Let readers use the copy, unless the token may not read one of its prefixes, which would then look empty. The
+        node may just not know of a new right yet, so wait briefly until it is current. Then raise `MissingRight`."""
         access = self.access
         now = self.link.clock()
         needed = [each for each in self._wanted if each and not each.startswith(_OWN_KEYS)]
-        if access is None or not (unreadable := [each for each in needed if not access.visible(each)]):
+        unreadable = [each for each in needed if access is not None and not access.visible(each)]
+        if access is None or not unreadable:
             super().show_copy()
             return
         if self._catching_up is None:
@@ -341,7 +349,8 @@ class PartialCopy(RemoteCopy):
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
         """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
         if not self.is_readable and self.access is not None and message.why == str(self.access.narrowed()):
-            raise WireError("closed", "the token has changed")  # rule 7
+            # The node had sent outdated rights. Nobody has read the copy yet, so just reconnect.
+            raise WireError("closed", "the token has changed")
         self._token_ended = AccessDenied(message.why)
         if message.is_complete:
             for outcome in decoded(fx.decode_effects, message.outcomes):
@@ -388,7 +397,7 @@ class PartialCopy(RemoteCopy):
             self._apply_effects(update, progress, access)
 
     def _has_only_replies(self, update: list[fx.Effect], progress: fx.Progress) -> bool:
-        """Whether an update answers some calls, and changes no key, lease, watch, setting or right (rule 8)."""
+        """Whether an update answers some calls, and changes no key, lease, watch, setting or right."""
         if not update or not self.reads.is_served or progress.is_whole or progress.system_rows is not None:
             return False
         return self._granted is None and self._token_ended is None and _REPLIES.issuperset(map(type, update))
@@ -413,6 +422,8 @@ class PartialCopy(RemoteCopy):
         self.machine.coordination.clock.now = progress.clock
 
     def _apply_effects(self, update: list[fx.Effect], progress: fx.Progress, access: Access | None) -> None:
+        """Apply a whole update. The keys come first, so that a caller who gets an answer or an event finds the copy at
+        least as new. `access` has the token's new rights, if there are any."""
         machine = self.machine
         has_gap = progress.is_whole or not self.reads.is_served  # whether the process may have missed outcomes
         kinds: dict[type, list[Any]] = defaultdict(list)
@@ -445,7 +456,7 @@ class PartialCopy(RemoteCopy):
             self.reads.on_answer(answer)
 
     def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress, prefixes: tuple[str, ...]) -> None:
-        """`prefixes` are those that the process copies from this update on."""
+        """Apply an update's changes to keys. `prefixes` are those that the process copies from this update on."""
         machine = self.machine
         changed = dict[Hashable, Item | None]()
         for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
@@ -472,7 +483,7 @@ class PartialCopy(RemoteCopy):
                 changed[key] = replace_in(row, value=kept.value)
 
     def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
-        """Record when pinned keys were stored, but not their values (rule 6)."""
+        """Record when pinned keys were stored, but not their values."""
         history = self.history
         for each in effects:
             if type(each) is fx.Row and each.revision >= history.newest and canonical_key(each.key) in self._pinned:

@@ -59,6 +59,7 @@ class RemoteCopy(DictCopy):
         self._begin(machine, link(machine), wake)
 
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        """Initialize everything that a forked child needs anew."""
         self.link = link
         link.copy = self
         self.feature_level = ReportedCluster(machine, link)
@@ -73,7 +74,7 @@ class RemoteCopy(DictCopy):
         if link.era is not None:
             self.proposals.era = link.era
             self.leases.expect_twins(link.era)
-        self.withhold_copy()  # rule 4
+        self.withhold_copy()  # readers wait until the first state has arrived, and the link decides to show it
 
     def restart_after_fork(self, wake: Callable[[], None]) -> None:
         """Start afresh in a forked child. Everything here belongs to the parent, and the fork may have happened in the
@@ -109,8 +110,8 @@ class RemoteCopy(DictCopy):
 
     @override
     def await_copy(self, seconds: float | None = None) -> None:
-        """A large dict may take longer than the dict's timeout. So without `seconds`, this keeps waiting while the
-        state is arriving."""
+        """Wait until the copy may be read. Loading a large dict may take longer than the dict's timeout. So without
+        `seconds`, this keeps waiting while the state is arriving."""
         if seconds is None and not self.is_readable and not in_node_thread():
             deadline = self.clock() + self.timeout
             with self.awaiting_copy() as shown:
@@ -177,6 +178,7 @@ class RemoteCopy(DictCopy):
 
     @override
     def status(self) -> Status:
+        """Return the node's last report, with this copy's own figures where they are newer."""
         reported = self.link.known_status
         machine = self.machine
         changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
@@ -291,7 +293,7 @@ class RemoteCopy(DictCopy):
                 self.leases.on_renewed(leases, sent)
 
     def _apply(self, first: int, commands: list[bytes]) -> None:
-        """Apply entries that the node has sent (rule 1)."""
+        """Apply entries that the node has sent."""
         machine = self.machine
         if first != machine.applied_index + 1 or not self.has_state:
             raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
@@ -303,6 +305,7 @@ class RemoteCopy(DictCopy):
         self.history.follow()
 
     def _load(self) -> None:
+        """Replace this copy with the state that has just arrived in full."""
         state = self._state
         machine = self.machine
         if state is None or (self.has_state and state.index < machine.applied_index):

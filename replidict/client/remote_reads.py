@@ -3,7 +3,7 @@
 Rules:
 
 1. The node gets the read index itself, and answers with an update that includes it. So every read is one round trip.
-2. If the connection is lost, unanswered reads are sent again, until their callers give up.
+2. If the connection is lost, unanswered reads are sent again, until their callers' timeouts.
 """
 
 from __future__ import annotations
@@ -66,12 +66,14 @@ class RemoteReads(Reads):
     @override
     def step(self) -> None:
         while self.waiting:
-            if not (read := self.new.popleft()).abandoned:
+            read = self.new.popleft()
+            if not read.abandoned:
                 self._send(read)
         while self.new and self.new[0].abandoned:  # so that they don't pile up while there is no node
             self.new.popleft()
 
     def _send(self, read: Read) -> None:
+        """Send a query. For a linearizable read of copied keys, send an empty one, which only waits for the leader."""
         if type(read) is not QueryRead:
             query = _BARRIER
             linearizable = True
@@ -110,14 +112,14 @@ class RemoteReads(Reads):
                 del self.recent[next(iter(self.recent))]
 
     def take_abandoned(self) -> list[int]:
-        """Forget the reads whose callers have given up, and return their numbers."""
+        """Forget the reads whose callers have stopped waiting, and return their numbers."""
         numbers = [number for number, read in self._sent.items() if read.abandoned]
         for number in numbers:
             del self._sent[number]
         return numbers
 
     def on_disconnected(self) -> None:
-        """Queue the unanswered reads again (rule 2)."""
+        """Queue the unanswered reads again, for the next connection."""
         sent = self._sent
         self._sent = {}
         self.is_served = False

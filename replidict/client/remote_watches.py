@@ -3,7 +3,7 @@
 Rules:
 
 1. Once the node has confirmed a watch, every update has all its changes. So the watch has reached the revision of the
-   connection's last update, without being told.
+   connection's last update, without a message of its own.
 2. After reconnecting, a watch continues after the revision that it had reached.
 3. A watch keeps no changes that its reader has passed. The limits of its history don't count the changes with which it
    catches up, because the node's history may be longer.
@@ -28,7 +28,7 @@ from replidict.options import Options
 
 
 class _Reached:
-    """A revision. The confirmed watches of a connection share one (rule 1)."""
+    """A revision. The confirmed watches of a connection share one, so that an update advances all of them at once."""
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
@@ -63,7 +63,8 @@ class _WatchHistory(History):
     newest = announced
 
     def add(self, events: tuple[WatchEvent, ...], is_catching_up: bool) -> None:
-        """Keep the changes of an update (rule 3)."""
+        """Keep the changes of an update, and drop those that the reader has passed. If the watch is catching up, raise
+        the limits to fit these changes, because the node's history may be longer than this one."""
         passed = self.cursor.revision  # if this is from another cluster, the cursor will go back
         while self._first < self.end and self.piece(self._first)[-1].revision <= passed <= self.announced:
             self._drop_first()
@@ -120,9 +121,10 @@ class RemoteWatches:
         return self._described([self.new.popleft() for _ in range(len(self.new))])
 
     def take_all(self) -> list[msg.Watched]:
-        """Describe all watches for a new node (rule 2)."""
-        histories = list(self._histories)
-        return self._described(dict.fromkeys([*histories, *(self.new.popleft() for _ in range(len(self.new)))]))
+        """Describe all watches for a new node. Each continues after the revision that it had reached."""
+        known = list(self._histories)
+        new = [self.new.popleft() for _ in range(len(self.new))]
+        return self._described(dict.fromkeys([*known, *new]))
 
     def _described(self, numbers: Iterable[int]) -> list[msg.Watched]:
         found = []

@@ -144,7 +144,7 @@ class Client:
             now = clock()
             try:
                 # leave time for the other addresses if this one does not answer
-                self._connect_patiently(target, now + (deadline - now) / (len(targets) - tried))
+                self._connect_retrying(target, now + (deadline - now) / (len(targets) - tried))
                 self._target = target
                 return
             except ReplidictError as error:
@@ -152,7 +152,7 @@ class Client:
                     failed = error
         raise failed
 
-    def _connect_patiently(self, target: Target | Path, deadline: float) -> None:
+    def _connect_retrying(self, target: Target | Path, deadline: float) -> None:
         """Connect, and try again while the node may merely lag behind the creation of this client's token."""
         behind: _BehindError | None = None
         while True:
@@ -166,11 +166,11 @@ class Client:
                 raise behind from None
 
     def _connect(self, target: Target | Path, deadline: float) -> None:
+        """Open the socket, perform the handshake, and record what the node says about itself."""
         with ExitStack() as if_it_fails:
             try:
-                self._socket = if_it_fails.enter_context(
-                    _call_locally(target, deadline) if isinstance(target, Path) else _call(target, deadline)
-                )
+                sock = _call_locally(target, deadline) if isinstance(target, Path) else _call(target, deadline)
+                self._socket = if_it_fails.enter_context(sock)
                 self._session = WireSession(
                     NodeIdentity("", "", ""),
                     self._security,
@@ -185,7 +185,8 @@ class Client:
                     self._flush(deadline)
             except WireError as error:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-                raise (_BehindError if error.code == "behind" else error_class(error))(text) from error
+                kind = _BehindError if error.code == "behind" else error_class(error)
+                raise kind(text) from error
             except OSError as error:
                 reraise_signal()
                 late = isinstance(error, TimeoutError)
@@ -246,11 +247,11 @@ class Client:
     def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
         """Receive a backup into a new file, and sync it. `show` is called with the progress, from 0 to 1."""
         with open(file, "xb", opener=private) as opened:
-            for piece in self.stream(msg.BackupRequest):
+            for chunk in self.stream(msg.BackupRequest):
                 # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
-                spare_reserve(file.parent, piece.total_bytes - opened.tell() + RESERVE)
-                opened.write(piece.data)
-                show(opened.tell() / piece.total_bytes)
+                spare_reserve(file.parent, chunk.total_bytes - opened.tell() + RESERVE)
+                opened.write(chunk.data)
+                show(opened.tell() / chunk.total_bytes)
         sync(file)
 
     @property
@@ -279,6 +280,7 @@ class Client:
             self._socket.close()
 
     def _send(self, kind: Callable[..., Any], /, *args: object, **kwargs: object) -> msg.Request:
+        """Create a request of this type, send it, and return it."""
         if self._closed is not None:
             errors.raise_copy(self._closed)
         self._ids += 1
@@ -297,7 +299,7 @@ class Client:
             self._socket.sendall(framed, NO_SIGPIPE)
         except BaseException as error:  # the request has no effect, because the node ignores an incomplete frame
             if isinstance(error, OSError) and not from_signal(error):
-                self._give_up(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
+                self._fail_request(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
             self.close()
             raise
         return request
@@ -313,7 +315,7 @@ class Client:
         except (OSError, WireError) as error:
             reraise_signal()
             if not self._answers:
-                self._give_up(request, f"lost before this was asked: {reason(error)}", NotCommitted)
+                self._fail_request(request, f"lost before this was asked: {reason(error)}", NotCommitted)
         if self._answers:
             self._next(request, 0.0)
 
@@ -325,23 +327,23 @@ class Client:
                 self._receive(min(deadline, clock() + SILENCE))
             except TimeoutError:
                 reraise_signal()
-                self._give_up(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
+                self._fail_request(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
                 reraise_signal()
                 if not self._answers:
-                    self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
+                    self._fail_request(request, f"lost: {reason(error)}", OutcomeUnknown)
         reply = self._answers.popleft()
         if isinstance(reply, msg.FailedAnswer):
             failure = unpack(reply.error, reply.text, reply.numbers)
             if not reply.id:  # the node is disconnecting this client, and has not accepted the request
                 if not isinstance(failure, AccessDenied):
-                    self._give_up(request, reply.text, NotCommitted)
+                    self._fail_request(request, reply.text, NotCommitted)
                 self._end(failure)
             raise failure
         assert reply.id == request.id
         return reply
 
-    def _give_up(
+    def _fail_request(
         self,
         request: msg.Request,
         why: str,
@@ -413,10 +415,12 @@ def _left(deadline: float) -> float:
 
 
 def _targets(address: str, host: str, port: int, deadline: float) -> list[Target]:
+    """Return the socket addresses of a host. Raises `UnreachableError` if its name can't be looked up in time."""
     try:
-        return numeric(host, port) or CallInThread(partial(look_up, host, port), "replidict-lookup").result(
-            max(deadline - clock(), 0.0)
-        )
+        if targets := numeric(host, port):
+            return targets
+        lookup = CallInThread(partial(look_up, host, port), "replidict-lookup")
+        return lookup.result(max(deadline - clock(), 0.0))
     except TimeoutError:
         reraise_signal()
         raise UnreachableError(
@@ -448,7 +452,8 @@ def first_current(addresses: list[str], security: Security, timeout: float) -> C
             failed.append(error)
             continue
         client.timeout = timeout
-        if (fallback is None and tried == len(hosts) - 1) or client.is_current(min(CURRENT_WITHIN, left)):
+        is_only_choice = fallback is None and tried == len(hosts) - 1
+        if is_only_choice or client.is_current(min(CURRENT_WITHIN, left)):
             if fallback is not None:
                 fallback.close()
             return client
@@ -544,14 +549,14 @@ def follow(
         with client:
             try:
                 members = _others(client, members)
-                some: list[msg.EncodedEvent] = []
+                events: list[msg.EncodedEvent] = []
                 client.meanwhile = check
                 for part in client.stream(msg.WatchRequest, key, prefix, after):
-                    some += part.events
+                    events += part.events
                     if part.last:
                         after = part.revision
-                        yield Seen(after, some)
-                        some = []
+                        yield Seen(after, events)
+                        events = []
             except _BetterNode as found:
                 why = f"{client.address} is cut off from its cluster, or far behind it"
                 following = found.client
@@ -596,6 +601,7 @@ def _others(client: Client, known: list[str]) -> list[str]:
 
 
 def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
+    """Try the nodes in turn until one accepts, for about `timeout` seconds. `why` is what ended the last connection."""
     deadline = clock() + timeout
     kind: type[ReplidictError] = UnreachableError
     while True:

@@ -1,4 +1,4 @@
-"""A clock that stops while its process is paused, so that a node is not blamed for the time in which nobody listened.
+"""A clock that stops while its process is paused, so that the process doesn't mistake its own pause for a silent node.
 
 The process takes a step at least once per interval. If a step comes later than that, the process was paused from the
 end of the interval until the step.

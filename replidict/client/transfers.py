@@ -1,4 +1,4 @@
-"""Tells whether a large transfer is making progress between a connected process and its node.
+"""Detects whether a large transfer is making progress between a connected process and its node.
 
 A move to another node would make such a transfer start over, so `node_judge` waits for it. Large values or short scans
 that follow each other quickly are not one transfer: a move loses little of them.
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from replidict.local_copy.proposals import SLOWEST_LINE
 
 LARGE_BYTES = 3 * SLOWEST_LINE
-"""A message of this size may take as long as a node may take to answer, even on a line that works."""
+"""On a slow but working network, a message of this size may take the whole `node_judge.ANSWER_TIMEOUT`."""
 
 LONG = 1.5
 """A transfer is worth waiting for once it has taken this many seconds."""

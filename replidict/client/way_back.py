@@ -1,13 +1,15 @@
-"""Leads a connected process back to an address that it was given. This module has no sockets or clock of its own.
+"""Moves a connected process back to one of the addresses that the program gave, after a failover to another member.
+This module has no sockets or clock of its own.
 
 Rules:
 
-1. While the process uses a host that it has only learned of, it puts one given host after another on trial. It skips
-   those that it avoids (see `node_search`).
-2. A trial is a connection of its own, as of a process without a copy. So the node checks the cluster, the credentials
-   and its capacity. It passes if it has a leader, is current, and answers promptly for `TRIAL` seconds.
+1. While the process uses a host that it has only learned of, it probes the given hosts in turn. It skips those that it
+   avoids (see `node_search`).
+2. A probe is a separate connection, which looks like that of a process without a copy. So the node checks the cluster,
+   the credentials and its capacity. The node passes if it has a leader, is current, and answers promptly for
+   `PROBE_SECONDS` seconds.
 3. The process leaves its node only once a second connection to that host is open, so that its calls hardly wait. Its
-   copy must also have reached the node's index of the trial, because the node's history may begin there.
+   copy must also have reached the index at which the node passed, because the node's history may begin there.
 """
 
 from __future__ import annotations
@@ -25,15 +27,15 @@ from replidict.errors import ReplidictError
 from replidict.messages import copy_messages as msg
 from replidict.transport.framing import WireError
 
-TRIAL = 3.0  # seconds
-BETWEEN_TRIALS = 4.0, 8.0  # seconds, at random, so that the processes don't all come at once
+PROBE_SECONDS = 3.0  # seconds for which a host must be healthy
+BETWEEN_PROBES = 4.0, 8.0  # seconds, at random, so that the processes don't all come at once
 
-LONGEST_TRIAL = TRIAL + 2 * ATTEMPT_TIMEOUT
-"""A trial that has not led to a move within this many seconds is given up."""
+LONGEST_PROBE = PROBE_SECONDS + 2 * ATTEMPT_TIMEOUT
+"""A probe that has not led to a move within this many seconds is abandoned."""
 
 
-class _Trial:
-    """Finds out whether one host is healthy (rule 2)."""
+class _Probe:
+    """Finds out whether one host is healthy: it has a leader, is current, and answers pings promptly."""
 
     def __init__(self, host: Host, dialer: Dialer, clock: Callable[[], float]) -> None:
         """Raises `ReplidictError` if the attempt to connect fails at once."""
@@ -50,8 +52,8 @@ class _Trial:
 
     def step(self, hello: Callable[[], msg.Connect], now: float) -> None:
         """Send the next message. Raises `ReplidictError` if the host has failed."""
-        if now >= self._began_at + LONGEST_TRIAL:
-            raise ReplidictError("the trial has taken too long")
+        if now >= self._began_at + LONGEST_PROBE:
+            raise ReplidictError("the probe has taken too long")
         if self._asked_at is not None and now > self._asked_at + PROMPT:
             raise ReplidictError("it is slow")
         if not self.connection.is_open():
@@ -84,12 +86,12 @@ class _Trial:
             raise WireError("closed", "it is slow or behind")
         if health.needs_read_index:
             self.connection.send(msg.encode(msg.AskIndex(0)))
-        if self.passed_at is None and health.is_current and now >= self._led_since + TRIAL:
+        if self.passed_at is None and health.is_current and now >= self._led_since + PROBE_SECONDS:
             self.passed_at = pong.applied
 
 
 class WayBack:
-    """The trials of one process. Only the copy's thread may use it."""
+    """The probes of one process. Only the copy's thread may use it."""
 
     def __init__(
         self,
@@ -103,27 +105,28 @@ class WayBack:
         self._search = search
         self._dialer = dialer
         self._clock = clock
-        self._pause = partial(rng.uniform, *BETWEEN_TRIALS)
+        self._pause = partial(rng.uniform, *BETWEEN_PROBES)
         self._on_message = on_message
-        self._trial: _Trial | None = None
-        self._next_trial_at: float | None = None
-        self._connection: DialedConnection | None = None  # the second one (rule 3)
+        self._probe: _Probe | None = None
+        self._next_probe_at: float | None = None
+        self._connection: DialedConnection | None = None  # to a host that has passed; it becomes the main connection
 
     def step(
         self, hello: Callable[[], msg.Connect], applied: int, *, may_move: bool
     ) -> tuple[Host, DialedConnection] | None:
-        """Go on with the trials, and return an open connection once the process should move. Call this with each ping
-        to a host that was not given. `hello` introduces a trial, and `applied` is the index of the process's copy."""
+        """Go on with the probes, and return an open connection once the process should move. Call this with each ping
+        to a host that was not given. `hello` introduces a probe, and `applied` is the index of the process's copy."""
         try:
-            if (trial := self._trial or self._begin_trial()) is None:
+            probe = self._probe or self._begin_probe()
+            if probe is None:
                 return None
-            trial.step(hello, self._clock())
-            if trial.passed_at is None:
+            probe.step(hello, self._clock())
+            if probe.passed_at is None:
                 return None
-            host = trial.host
+            host = probe.host
             connection = self._connection or self._dialer.dial(host.address, host.target, self._on_message)
             self._connection = connection
-            if connection.is_open() and may_move and applied >= trial.passed_at:
+            if connection.is_open() and may_move and applied >= probe.passed_at:
                 self._connection = None
                 self.close()
                 return host, connection
@@ -131,22 +134,22 @@ class WayBack:
             self.close()
         return None
 
-    def _begin_trial(self) -> _Trial | None:
+    def _begin_probe(self) -> _Probe | None:
         now = self._clock()
-        if self._next_trial_at is None:
-            self._next_trial_at = now + self._pause()
-        if now >= self._next_trial_at:
-            self._next_trial_at = None
-            if (host := self._search.choose_for_trial(now)) is not None:
-                self._trial = _Trial(host, self._dialer, self._clock)
-        return self._trial
+        if self._next_probe_at is None:
+            self._next_probe_at = now + self._pause()
+        if now >= self._next_probe_at:
+            self._next_probe_at = None
+            if (host := self._search.choose_for_probe(now)) is not None:
+                self._probe = _Probe(host, self._dialer, self._clock)
+        return self._probe
 
     def close(self) -> None:
-        """End the trial, if there is one. The next begins after a pause."""
-        if self._trial is not None:
-            self._trial.connection.close()
+        """End the probe, if there is one. The next begins after a pause."""
+        if self._probe is not None:
+            self._probe.connection.close()
         if self._connection is not None:
             self._connection.close()
-        self._trial = None
+        self._probe = None
         self._connection = None
-        self._next_trial_at = None
+        self._next_probe_at = None

@@ -42,7 +42,8 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
     A port stays free until its node starts. So the most recent ports are not returned again, and each worker of
     pytest-xdist has its own. Another program may still take one.
     """
-    worker = int("".join(filter(str.isdecimal, os.environ.get("PYTEST_XDIST_WORKER", ""))) or 0)  # `--tx` can name it
+    worker_name = os.environ.get("PYTEST_XDIST_WORKER", "")  # usually "gw3", but `--tx` can give it any name
+    worker = int("".join(filter(str.isdecimal, worker_name)) or 0)
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     own = ports[worker % workers :: workers]
     found = list[int]()
@@ -151,12 +152,13 @@ class Cluster:
         with ExitStack() as end:
             root = Path(end.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
             end.callback(self._close)
-            self._found(root)
+            self._bootstrap(root)
             self._settle()
             self._end = end.pop_all()
         return self
 
-    def _found(self, root: Path) -> None:
+    def _bootstrap(self, root: Path) -> None:
+        """Open all nodes. If one can't be opened, for instance because its port was taken, start over on new ports."""
         for attempt in range(ATTEMPTS):
             self._addresses = free_addresses(len(self._addresses))
             self._directory = root / str(attempt)
@@ -412,7 +414,7 @@ class Cluster:
         that they have no leader."""
         for group in self._reachable():
             agreed = "agree on a leader and have the same data"
-            what = agreed if self._is_majority(group) else "know that nobody leads them"
+            what = agreed if self._is_majority(group) else "know that they have no leader"
             self._until(partial(self._is_settled, group), f"nodes {group} {what}")
 
     def _until(self, condition: Callable[[], Found], what: str) -> Found:
@@ -422,7 +424,7 @@ class Cluster:
         while not (found := condition()):
             if clock() >= deadline:
                 states = [d.status() for d in self._dicts]
-                raise TimeoutError(f"gave up after {TIMEOUT:g} s of waiting until {what}: {states}")
+                raise TimeoutError(f"timed out after {TIMEOUT:g} s of waiting until {what}: {states}")
             time.sleep(POLL_INTERVAL)
         return found
 
@@ -435,7 +437,9 @@ class Cluster:
             self._in_thread(i, partial(have_passed, nodes[i], shown))
         if leader is not None:
             node = nodes[leader]
-            self._until(lambda: node.call(partial(nothing_is_due, node)).result(), "what is due has ended")
+            self._until(
+                lambda: node.call(partial(nothing_is_due, node)).result(), "the expired keys and leases are removed"
+            )
             self._settle()
         for i, node in nodes.items():
             self._in_thread(i, partial(node.leases.elapse, seconds))

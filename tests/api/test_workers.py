@@ -204,7 +204,7 @@ class Awaitable:
 @pytest.mark.parametrize("handler", [send, partial(send), Sender(), lambda: None, lambda job: (yield)])
 def test_threads_refuse_a_handler_that_they_cannot_run(d, handler):
     for call in (d.queue("jobs/").work, d.queue("jobs/").worker):
-        with pytest.raises(TypeError, match=r"coroutine function|does not take|generator function"):
+        with pytest.raises(TypeError, match=r"coroutine function|doesn't fit its signature|generator function"):
             call(handler)
 
 

@@ -274,7 +274,9 @@ def test_an_address_is_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """Passing an address as the directory creates a directory of that name, and warns."""
     monkeypatch.chdir(tmp_path)
     plain: type[ReplicatedDict[Any, Any]] = ReplicatedDict  # `ReplicatedDict[...]()` is called by `typing`
-    with pytest.warns(UserWarning, match="localhost:7000 is taken for a directory") as warned:
+    with pytest.warns(
+        UserWarning, match="localhost:7000 looks like an address, but is treated as the directory"
+    ) as warned:
         plain("localhost:7000").close()
     assert warned[0].filename == __file__
     plain("localhost:7000").close()  # no warning: the directory exists, so it is meant

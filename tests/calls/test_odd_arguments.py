@@ -172,7 +172,7 @@ def test_functions_that_could_not_be_called_are_refused(d: Dict) -> None:
     too_few: Any = lambda: None  # noqa: E731
     too_many: Any = lambda one, two: None  # noqa: E731
     for function in (too_few, too_many):
-        with pytest.raises(TypeError, match=r"on_stop\(\) will call .* with error, which it does not take"):
+        with pytest.raises(TypeError, match=r"on_stop\(\) will call .* with error, which doesn't fit its signature"):
             d.on_stop(function)
         with pytest.raises(TypeError, match=r"run_as_leader\(\) will call .* with held"):
             d.run_as_leader("work", function)

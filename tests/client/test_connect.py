@@ -150,8 +150,8 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
 
 def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
     """Its lock stays held."""
-    monkeypatch.setattr(way_back, "TRIAL", 0.0)
-    monkeypatch.setattr(way_back, "BETWEEN_TRIALS", (0.0, 0.0))
+    monkeypatch.setattr(way_back, "PROBE_SECONDS", 0.0)
+    monkeypatch.setattr(way_back, "BETWEEN_PROBES", (0.0, 0.0))
     monkeypatch.setattr(way_back, "PROMPT", LONG)
     monkeypatch.setattr("replidict.client.network_link.AVOID_IF_SLOW", 0.0)  # for a busy machine
     with cluster(tmp_path, options=QUICK, timeout=LONG, secret=SECRET) as (first, *_):

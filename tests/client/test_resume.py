@@ -160,7 +160,7 @@ def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
             d.barrier()
             assert not d.status().old_secret
         with open_node(["the new secret", SECRET]):
-            wait_until(lambda: d.status().old_secret and "is not its first" in caplog.text, "it has warned")
+            wait_until(lambda: d.status().old_secret and "is not first in its list" in caplog.text, "it has warned")
 
 
 @pytest.mark.parametrize("scanner", ["token", "secret"])

@@ -169,7 +169,7 @@ def test_connect_refuses_a_url_without_repeating_it():
 def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
     """Only adapters take a URL, so the constructor says that it would create a folder."""
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(UserWarning, match="a URL is taken for the name of a folder"):
+    with pytest.raises(UserWarning, match="a URL is treated as the name of a directory"):
         ReplicatedDict("replidict:///data")
 
 

@@ -60,7 +60,7 @@ MOST_MESSAGES = 300_000
 storm."""
 
 TRICKLE_INTERVAL = 0.03
-"""How often a receiver gets some more bytes of a large message (rule 7), in seconds."""
+"""How often a receiver gets some more bytes of a large message, in seconds."""
 
 
 class SimulatedHello(NamedTuple):
@@ -79,7 +79,7 @@ class Channel:
 
     def __init__(self) -> None:
         self.last_arrival = 0.0
-        self.busy_until = 0.0  # when the last message will have left the sender (rule 7)
+        self.busy_until = 0.0  # when the last message will have left the sender
         self.sent = 0
         self.delivered = 0
         self.bytes = 0
@@ -140,14 +140,14 @@ class Network:
         self.trace = trace
         self.rng = rng
         self.ends: dict[str, End] = {}
-        self.listening: dict[str, str | None] = {}  # address -> endpoint, where that is not the address itself (rule 8)
+        self.listening: dict[str, str | None] = {}  # address -> endpoint, where that is not the address itself
         self.delay = (0.0002, 0.002)
         self.heavy_tail = 0.0  # the probability that a message takes ten times as long
         self.capacity = 1 << 30  # `send` returns False while more bytes than this are in flight in one direction
         self.blocked = Counter[tuple[str, str]]()  # (sender, receiver) -> number of `block` calls in effect
         self.slow: dict[tuple[str, str], float] = {}
         self.bandwidth: dict[tuple[str, str], float] = {}  # (sender, receiver) -> bytes per second, if limited
-        self.mtu: dict[tuple[str, str], int] = {}  # (sender, receiver) -> the largest message that arrives (rule 9)
+        self.mtu: dict[tuple[str, str], int] = {}  # (sender, receiver) -> the largest message that arrives
         self.refusing = Counter[frozenset[str]]()  # pair -> number of `refuse_between` calls in effect
         self.filter: Callable[[str, str, Message], bool] | None = None  # for tests: whether to deliver a message
         self._transports: dict[str, SimulatedTransport] = {}  # the transports of running nodes, by address
@@ -179,6 +179,7 @@ class Network:
         self._calls[caller, called] = self.loop.after(delay, partial(self._call, caller, called))
 
     def _call(self, caller: str, called: str) -> None:
+        """Make a connection attempt, if it is still needed. If the peer can't be reached, schedule another."""
         transport = self._transports.get(caller)
         if transport is None or called not in transport.wanted:
             return
@@ -275,6 +276,7 @@ class Network:
         for address in connection.ends:
             channel = connection.channels[address]
             under_way = channel.sent - channel.delivered - len(channel.stalled)
+            # A random number of the messages in flight still arrives, unless they are held up or far too late.
             hopeless = channel.stalled or channel.last_arrival > now + SILENCE_TIMEOUT
             arrives = 0 if hopeless or self.rng.random() < 0.3 else self.rng.randint(0, under_way)
             channel.lost_after = channel.delivered + arrives
@@ -286,6 +288,7 @@ class Network:
             self.loop.at(at, partial(self._notice, connection, address, "lost" if slowly else "closed"))
 
     def _notice(self, connection: SimulatedConnection, address: str, how: Kind) -> None:
+        """Let one end notice that a connection was cut, and have it reconnect."""
         if address in connection.noticed:
             return
         connection.noticed.add(address)
@@ -409,7 +412,7 @@ class Network:
             self.loop.at(begins + delay, partial(self._trickle, connection, receiver, channel.sent))
 
     def _trickle(self, connection: SimulatedConnection, receiver: str, number: int) -> None:
-        """Deliver some bytes of a message, again and again until all of it has arrived (rule 7)."""
+        """Deliver some bytes of a message, again and again until all of it has arrived."""
         channel = connection.channels[receiver]
         if connection.cut or channel.delivered >= number:
             return
@@ -418,6 +421,7 @@ class Network:
         self.loop.after(TRICKLE_INTERVAL, partial(self._trickle, connection, receiver, number))
 
     def _arrive(self, connection: SimulatedConnection, receiver: str, number: int, kind: Kind, data: bytes) -> None:
+        """Deliver an event, unless it was lost in a cut, or is held up by a blocked direction or a wrong MTU."""
         channel = connection.channels[receiver]
         if channel.lost_after is not None and number > channel.lost_after:
             return

@@ -40,7 +40,7 @@ TIMEOUT = 10.0
 
 
 def _not_simulated(*arguments: object, **named: object) -> NoReturn:
-    raise RuntimeError("members, backups and the end of a node are not simulated: a workload reads, writes and waits")
+    raise RuntimeError("membership calls, backups and close() are not simulated, so a workload can't use them")
 
 
 class _SimulatedRunner:
@@ -67,7 +67,7 @@ class _SimulatedRunner:
 
 
 def _waits(*arguments: object, **named: object) -> NoReturn:
-    raise RuntimeError("nothing waits in a simulation but coroutines: use the dict that the workload is given")
+    raise RuntimeError("only coroutines can wait in a simulation: await the methods of the workload's own dict")
 
 
 class _SimulatedCore(DictCore[Any, Any]):
@@ -302,12 +302,13 @@ class ProgramLoop(AbstractEventLoop):
         return task
 
     def _finished(self, task: Task[Any]) -> None:
-        self._tasks.remove(task)  # rule 3
+        self._tasks.remove(task)  # so that a failed task is freed, which makes asyncio report its error
         if task._log_traceback:  # its exception has not been retrieved yet
             self._world.after(0.0, partial(self._report_assertion, task))
 
     def _report_assertion(self, task: Task[Any]) -> None:
-        """Report a task's unretrieved exception if it is an `AssertionError` or a group that contains one (rule 4)."""
+        """Report a task's unretrieved exception if it is an `AssertionError` or a group that contains one. asyncio
+        wouldn't, as long as the program refers to the task."""
         error = task._exception if task._log_traceback else None
         if error is not None and BaseExceptionGroup("", [error]).subgroup(AssertionError) is not None:
             self._on_error(error)

@@ -416,6 +416,7 @@ class _Run:
         )
 
     def _go_on(self, seconds: float, enough: Callable[[], bool]) -> None:
+        """Run for `seconds`, or until `enough` returns True. Raises `SimulationFailed` if a program fails."""
         loop = self._world.loop
         loop.run_until(loop.now + seconds, lambda: enough() or any(each.error for each in self._programs))
         for program in self._programs:
@@ -435,6 +436,7 @@ class _Run:
         )
 
     def _check(self, check: Callable[[list[Any]], object]) -> None:
+        """Call the user's `check`. Raises `SimulationFailed` if it raises an error or returns False."""
         dicts = [program.async_dict for program in self._programs]
         try:
             if is_coroutine_function(check):
