@@ -167,7 +167,7 @@ def _check_supported(parts: list[Any]) -> None:
     for part in _parts_of(parts[0], within_models=False):  # a model may exclude or serialize such a field
         if any(part is kind for kind in (Callable, Generator, Iterable, Iterator, type)):
             raise TypeError(f"a value of type {part.__name__} is not data")
-    for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
+    for union in _unions_in(parts):
         members = [(kind, fields) for kind in get_args(union) if (fields := _distinguishing(kind)) is not None]
         for (one, fields), (other, others) in combinations(members, 2):
             if fields == others:
@@ -177,12 +177,16 @@ def _check_supported(parts: list[Any]) -> None:
                 )
 
 
+def _unions_in(parts: list[Any]) -> list[Any]:
+    return [part for part in parts if get_origin(part) in (Union, UnionType)]
+
+
 def _untagged_pair(parts: list[Any]) -> tuple[type, type] | None:
-    """Return two members of a union that only their fields tell apart. One of them could take the data of a member
-    that is added later for its own."""
+    """Return two members of a union that only their fields tell apart. If a later version adds a member, its data could
+    be misread as one of these."""
     if any(type(part).__name__ == "Discriminator" for part in parts):  # the program's function chooses the member
         return None
-    for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
+    for union in _unions_in(parts):
         kinds = dict.fromkeys(get_origin(each) or each for each in _members_of(union))
         records = [
             (kind, _tags_of(kind, fields))
@@ -353,7 +357,8 @@ class _Pydantic:
             value = self._validate(data, self._by_alias)
         except Mismatch:
             value = self._validate(data, by_alias=False)
-        drop_aliases(value, data := deepcopy(data))
+        data = deepcopy(data)
+        drop_aliases(value, data)
         return self._validate(data, self._by_alias)
 
     def _has_name_and_alias(self, data: Any) -> bool:
@@ -364,6 +369,7 @@ class _Pydantic:
         return any(name in record and alias in record for record in dicts_in(data) for name, alias in self._aliases)
 
     def _validate(self, data: Any, by_alias: bool) -> Any:
+        """Validate plain data. If pydantic rejects the value of an enum in a `Literal`, retry with the member."""
         while True:
             try:
                 # A strict model would refuse plain data, such as the value of an enum.
@@ -371,7 +377,7 @@ class _Pydantic:
             except self._invalid as error:
                 before = data
                 data = self._with_members(data, error.errors())
-                if data is before:
+                if data is before:  # no enum was the cause
                     texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
                     more = error.error_count() - len(texts)
                     raise Mismatch("; ".join(texts) + (f"; and {more} more" if more else "")) from error

@@ -98,6 +98,7 @@ def _within(step: str, found: list[Difference]) -> list[Difference]:
 
 
 def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, Any]) -> list[Difference]:
+    """Compare two objects of the same class, whose fields are `fields` and `others`."""
     kind: Any = type(value)
     given = getattr(value, "__pydantic_fields_set__", fields)
     found = {}
@@ -105,10 +106,11 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
         if name not in others:
             found[name] = [_LOST]
         elif different := differences(field, others[name], name not in given):
-            was_read = name in getattr(back, "__pydantic_fields_set__", others) and not _is_reset(
-                kind, name, field, others[name]
-            )
-            found[name] = different if was_read else [*(each for each in different if each.kind == "class"), _LOST]
+            was_read = name in getattr(back, "__pydantic_fields_set__", others)
+            if was_read and not _is_reset(kind, name, field, others[name]):
+                found[name] = different
+            else:  # the stored data was ignored or overwritten
+                found[name] = [*(each for each in different if each.kind == "class"), _LOST]
     if len(others) > len(fields) and not is_model(kind):  # a field that was unset has got its default
         found |= {name: [_LOST] for name in others if name not in fields}
     for name in getattr(kind, "__sqlmodel_relationships__", ()):
@@ -129,8 +131,8 @@ def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, 
 
 
 def _is_reset(kind: Any, name: str, value: Any, back: Any) -> bool:
-    """Whether a field has come back empty or as its default, as after `self.items = []` in `__post_init__`. That is not
-    tidying, unless it held nothing, or a text that differs only in case and spaces."""
+    """Whether a field has come back empty or as its default, as after `self.items = []` in `__post_init__`. That counts
+    as lost data, unless the field was empty before, or is a text that differs only in case and spaces."""
     if isinstance(value, str):
         value = value.strip().casefold()
         if isinstance(back, str) and value == back.strip().casefold():
@@ -147,6 +149,7 @@ def _without_init(kind: Any) -> list[str]:
 
 
 def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: bool) -> list[Difference]:
+    """Compare two mappings. If a key was changed, the item at the same position is compared."""
     in_order = list(back) if len(back) == len(value) else None
     found = [_CHANGED] if len(back) > len(value) else []
     for position, (key, item) in enumerate(value.items()):
@@ -163,6 +166,7 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
 
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
+    """Compare two sequences or sets."""
     kinds = list(map(type, value))
     others = list(map(type, back))
     found = []
@@ -182,6 +186,7 @@ def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
 
 
 def _of_set(value: Any, back: Any) -> list[Difference]:
+    """Compare two sets, up to the first item that has no match."""
     if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
         return [_CHANGED]
     equal = {item: item for item in back}

@@ -47,6 +47,7 @@ def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], 
     may have been removed, or may be one of the new items."""
     found: dict[int, int] = {}
     unclear: list[int] = []
+    # First pair the items that have not changed.
     after = _grouped(news, _known_content)
     for content, before in _grouped(olds, _known_content).items():
         if 0 < len(after[content]) < len(before) and any(olds[each].data != olds[before[0]].data for each in before):
@@ -56,6 +57,7 @@ def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], 
     free = set(range(len(news))) - set(found.values())
     if not free or len(found) == len(olds):
         return found, unclear
+    # Then pair the changed items by their identity.
     after = _grouped(news, _identity)
     missing: list[int] = []
     for (kind, identity), before in _grouped(olds, _identity).items():
@@ -63,7 +65,7 @@ def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], 
         if identity and len(before) == len(now) == 1 and before[0] not in found and now[0] in free:
             found[before[0]] = now[0]
             free.remove(now[0])
-        elif now or "id" not in dict(identity):  # rule 3
+        elif now or "id" not in dict(identity):  # an item whose `id` is gone was simply removed
             missing += [position for position in before if position not in found]
     kinds = {type(news[position].value) for position in free}
     return found, unclear + [position for position in missing if type(olds[position].value) in kinds]
@@ -104,7 +106,8 @@ def _known_content(value: Any, data: Any) -> Hashable:
 
 
 def _identity(value: Any, data: Any) -> frozenset[tuple[str, Hashable]]:
-    """Return the fields that identify an item (rule 2). There may be none."""
+    """Return the fields that identify an item: `id` or, without that, the str, UUID and `..._id` fields that have no
+    fixed default. There may be none."""
     found: set[tuple[str, Hashable]] = set()
     for name, part, stored, default in _fields(value, data):
         kind: Any = type(part)

@@ -1,4 +1,4 @@
-"""Deals with plain data that another version of a class has stored: it may have more fields, or fewer.
+"""Handles plain data that was stored by another version of a class, and so may have more fields or fewer.
 
 The functions here walk through a value and its plain data together, because only the value tells which dicts stand for
 a class, and for which.
@@ -92,20 +92,21 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     stored = by_names(kind, stored) if isinstance(stored, dict) else stored
     olds = parts(old, stored)
     news = parts(new, data)
+    # Find where each part of the old value is in the new one, and then search these pairs recursively.
     steps = {step: step for step in news}
     if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
         was = _stored_keys(old, stored)
         now = _stored_keys(new, data)
         steps = {was[key]: now[key] for key in now if key in was}
     elif isinstance(old, Set) and new and len({*map(type, old), *map(type, new)}) > 1:
-        yield from _homeless_in_set(old, stored)
+        yield from _unplaced_fields_in_set(old, stored)
         return
     elif _is_list_of_records(old, new, stored):
         any_new = next(iter(news.values()), UNREADABLE)
         before = [ListItem(olds.get(position, any_new), item) for position, item in enumerate(stored)]
         steps, unclear = paired(before, [ListItem(news.get(at, any_new), item) for at, item in enumerate(data)])
         for position in unclear:
-            yield from _homeless(*before[position])
+            yield from _unplaced_fields(*before[position])
     for source, target in steps.items():
         if target in news and (source in stored if isinstance(stored, dict) else source < len(stored)):
             yield from unknown_fields(olds.get(source, UNREADABLE), stored[source], news[target], data[target])
@@ -148,10 +149,11 @@ def _without(path: list[Any], data: Any) -> Any:
     if not isinstance(data, dict) or step not in data:
         return data
     others = {key: item for key, item in data.items() if key != step}
-    return data | {step: left} if rest and (left := _without(rest, data[step])) else others
+    left = _without(rest, data[step]) if rest else None
+    return data | {step: left} if left else others
 
 
-def _homeless(value: Any, stored: Any) -> Iterator[Unknown]:
+def _unplaced_fields(value: Any, stored: Any) -> Iterator[Unknown]:
     """Yield all unknown fields in an item for which no place was found in the new list."""
     for owner, _, fields in incomplete_objects(value, stored):
         yield from (Unknown(type(owner), name, field, None) for name, field in fields)
@@ -171,13 +173,13 @@ def incomplete_objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any, list
             yield from incomplete_objects(part, stored[step])
 
 
-def _homeless_in_set(value: Set[Any], stored: Any) -> Iterator[Unknown]:
+def _unplaced_fields_in_set(value: Set[Any], stored: Any) -> Iterator[Unknown]:
     """Yield all unknown fields in a set of several classes. A set has no positions that would tell the class of a
     stored item, so the class that knows the most of it is assumed."""
     kinds: dict[Any, Any] = {type(each): each for each in value}
     samples = [each for kind, each in kinds.items() if field_names(kind) is not None]
     for item in stored:
-        yield from min(([*_homeless(each, item)] for each in samples), key=len, default=[])
+        yield from min(([*_unplaced_fields(each, item)] for each in samples), key=len, default=[])
 
 
 def _stored_keys(value: Mapping[Any, Any], data: dict[Any, Any]) -> dict[Any, Any]:
@@ -212,8 +214,8 @@ def drop_aliases(value: Any, data: Any) -> None:
 
 
 def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
-    """Change the fields of `value` that a default factory has filled in, because `data` lacks them, to those of
-    `other`."""
+    """Copy from `other` the fields of `value` that `data` lacks and a default factory has filled in. A factory may
+    return something new each time, which would otherwise make the two values unequal."""
     value = without_root(value)
     other = without_root(other)
     kind: Any = type(value)

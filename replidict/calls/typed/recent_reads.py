@@ -1,4 +1,5 @@
-"""`RecentReads`: notices when a value that was read without its unknown fields is written where they are not stored.
+"""`RecentReads`: notices when a program copies or moves a typed value, and so loses the stored fields that its class
+doesn't know.
 
 `keep_unknown=True` takes those fields from the record that a write replaces. After `pop`, under another key, or in
 another part of the record, there is nothing to take them from.
@@ -85,7 +86,8 @@ class RecentReads:
         needed = Counter[tuple[Any, str]]()
         for read in reads:
             for name, field in read.unknown:
-                needed[pair := (name, repr(field))] += 1
+                pair = (name, repr(field))
+                needed[pair] += 1
                 is_outdated = before is not None and read.key == key and before[pair] < needed[pair]
                 if after[pair] < needed[pair] and not is_outdated:
                     yield type(read.owner), name, read.key
@@ -94,7 +96,9 @@ class RecentReads:
         return self._newer.get(clue) or self._older.get(clue)
 
     def _origins(self, key: Hashable, value: Any, is_absent: bool) -> list[_Read]:
-        """Return the reads from which the parts of a value stem (rules 1 and 2)."""
+        """Return the reads from which the parts of a value seem to be copied. A part matches a read if it is the same
+        object, or shares half of its marks (see `_is_mark`). If none does and the key is absent, try the last read of
+        that key, and then a similar object of the same class."""
         found = {}
         for part in _walk(value):
             own = set(map(id, _children(part)))
@@ -110,7 +114,8 @@ class RecentReads:
 
 
 def _resembles(value: Any, read: _Read) -> bool:
-    """Whether an object has the values of one that was read (rule 2). `repr` is safe where `==` is not, as for NaN."""
+    """Whether an object equals one that was read in all marks, and in at least half of its scalar fields. `repr` is
+    safe where `==` is not, as for NaN."""
     pairs = [pair for pair in zip(_children(read.owner), _children(value), strict=False) if type(pair[0]) in SCALARS]
     changed = [old for old, new in pairs if type(old) is not type(new) or repr(old) != repr(new)]
     return bool(pairs) and 2 * len(changed) <= len(pairs) and read.marks.keys().isdisjoint(map(id, changed))
@@ -125,7 +130,8 @@ def _is_flat_and_complete(value: Any, stored: Any) -> bool:
 
 
 def _is_mark(data: Any) -> bool:
-    """Whether decoding has created this object. Python shares small numbers and very short strings."""
+    """Whether decoding has created this object, so that its id identifies the read. Python shares small numbers and
+    very short strings."""
     if isinstance(data, str | bytes):
         return len(data) > 1
     return abs(data) > 1024 if isinstance(data, int) else data is not None and type(data) in SCALARS

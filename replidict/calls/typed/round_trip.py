@@ -3,8 +3,9 @@
 Rules:
 
 1. A value with a part that comes back as another class is refused.
-2. A part that comes back with another value has only been tidied if nothing of it is lost, if it would come back the
-   same without the class's serializers, and if a second round trip changes nothing more.
+2. A part may come back with another value, as when a validator normalizes it. That is harmless if nothing of it is
+   lost, if it would come back the same without the class's serializers, and if a second round trip changes nothing
+   more.
 """
 
 from __future__ import annotations
@@ -48,12 +49,15 @@ class RoundTrips:
         """Like `usual`, but store a field's own value where the class would change it. Raises `Mismatch` if the value
         still does not survive."""
         trip = self._best(value)
-        if harm := trip.found and (_lost(trip) or self._unsettled(trip, self._best)):
+        if not trip.found:
+            return trip
+        if harm := _lost(trip) or self._unsettled(trip, self._best):
             raise Mismatch(f"{harm[0].described()}, which exact=True does not allow")
         return trip
 
     def harm(self, trip: Trip) -> list[Difference]:
-        """Return the differences of a `usual` trip that are more than tidying (rule 2)."""
+        """Return the differences of a `usual` trip that are not just normalization: lost parts, changes by a
+        serializer, and what a second round trip would change again."""
         try:
             by_serializers = guarded(differences, self._unserialized(trip).back, trip.back)
         except (Mismatch, EncodingError):
@@ -70,6 +74,7 @@ class RoundTrips:
         return Trip(value, data, encoded, back, found)
 
     def _best(self, value: Any) -> Trip:
+        """Store a value with its class's serializers, but bypass them for the parts that they change."""
         try:
             trip = self.usual(value)
         except (Mismatch, EncodingError):  # the class may be unable to read what its serializers return
