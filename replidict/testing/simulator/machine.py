@@ -216,7 +216,7 @@ class Observer:
     """Receives notifications about the machines. Tests override the methods that they need."""
 
     def founded(self, identities: Mapping[str, str]) -> None:
-        """The cluster was founded. `identities` maps addresses to node ids."""
+        """The cluster was created. `identities` maps addresses to node ids."""
 
     def started(self, machine: Machine) -> None:
         """A node has loaded its data from the disk."""
@@ -526,6 +526,7 @@ class Machine:
         self.stop(ClosedError("closed"))
 
     def _gone(self, silently: bool) -> SimulatedNode | None:
+        """End the process: drop its pending work, and close its connections. Returns its node, if it was running."""
         node = self.node
         self.node = None
         if node is None:
@@ -579,6 +580,7 @@ class Machine:
         self._schedule_at(self.cluster.loop.now)
 
     def _schedule_at(self, time: float) -> None:
+        """Schedule a step for this time, or for when the machine is no longer busy, unless an earlier one is due."""
         if self.paused or self.node is None:
             return
         time = max(time, self._busy_until)
@@ -606,6 +608,7 @@ class Machine:
             self._schedule_at(min(since + (due - showed) / rate + 1e-9, now + LONGEST_PAUSE))
 
     def _step(self) -> None:
+        """Deliver the queued network events, run the queued jobs and a step of the node, and schedule the next one."""
         node = self.node
         cluster = self.cluster
         self._timer = None
