@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from replidict.errors import HistoryLost
 from replidict.fsm.state_machine import StateMachine
-from replidict.local_copy.watch_history import CHANGE_BYTES, PIECE_BYTES, Cursor, History, Interest, lost_history
+from replidict.local_copy.watch_history import BATCH_BYTES, CHANGE_BYTES, Cursor, History, Interest, lost_history
 from replidict.messages import copy_messages as msg
 from replidict.messages.effects import WatchEvent, Watching
 from replidict.messages.queries import pack_text
@@ -66,10 +66,10 @@ class _WatchHistory(History):
         """Keep the changes of an update, and drop those that the reader has passed. If the watch is catching up, raise
         the limits to fit these changes, because the node's history may be longer than this one."""
         passed = self.cursor.revision  # if this is from another cluster, the cursor will go back
-        while self._first < self.end and self.piece(self._first)[-1].revision <= passed <= self.announced:
+        while self._first < self.end and self.batch(self._first)[-1].revision <= passed <= self.announced:
             self._drop_first()
         if is_catching_up:
-            size = sum(PIECE_BYTES + CHANGE_BYTES + len(each.key) + len(each.previous or b"") for each in events)
+            size = sum(BATCH_BYTES + CHANGE_BYTES + len(each.key) + len(each.previous or b"") for each in events)
             self._most_entries = max(self._most_entries, self._options.history_entries + len(events))
             self.most_bytes = max(self.most_bytes, self._options.history_bytes + size)
         self.keep(events)

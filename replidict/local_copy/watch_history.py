@@ -138,8 +138,8 @@ class Waiters:
         return self._of_all, None
 
     def find(self, changes: Sequence[KeyChange], number: int) -> None:
-        """Find the waiters affected by these changes. `number` identifies the piece that contains the changes, and that
-        piece is already visible to readers."""
+        """Find the waiters affected by these changes. `number` identifies the batch that contains the changes, and that
+        batch is already visible to readers."""
         if self._of_all:
             self._mark(self._of_all.pop(None), number)
         unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
@@ -164,7 +164,7 @@ class Waiters:
         return keys + prefixes
 
     def find_all(self, number: int) -> None:
-        """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
+        """Select all waiters after changes have been dropped. `number` is the number of the missing batch."""
         for groups in (self._of_all, self._of_key, self._of_prefix):
             for waiting in groups.values():
                 self._mark(waiting, number)
@@ -193,19 +193,20 @@ class Waiters:
 #
 # 1. The node's thread writes and any thread reads, without a lock. Each step is one atomic operation on a `dict`, a
 #    `deque` or an attribute, and the steps are ordered so that readers never get wrong results.
-# 2. Changes that were applied together form a piece. The changes of one operation are never split across pieces. When
-#    the history is full, the oldest piece is dropped. `oldest` is updated just before, so a reader that finds a piece
-#    missing knows why. Dropping takes time, so after a mass deletion, the next few writes drop the excess.
+# 2. Changes that were applied together form a batch, which need not be one batch of writes. The changes of one
+#    operation are never split across batches. When the history is full, the oldest batch is dropped. `oldest` is
+#    updated just before, so a reader that finds a batch missing knows why. Dropping takes time, so after a mass
+#    deletion, the next few writes drop the excess.
 # 3. A cursor arms its waiter first and then looks for changes. The node's thread adds changes first and then looks for
 #    waiters. So no change is missed.
 # 4. A cursor raises `HistoryLost` only if a dropped change is, or might be, relevant to its watcher.
 
 
-PIECE_BYTES = 180
-"""The memory that Python needs for a piece, in bytes, without its changes."""
+BATCH_BYTES = 180
+"""The memory that Python needs for a batch, in bytes, without its changes."""
 
 CHANGE_BYTES = 180
-"""The memory that Python needs for each change in a piece, in bytes, without its key and value."""
+"""The memory that Python needs for each change in a batch, in bytes, without its key and value."""
 
 DROP_AT_ONCE = 2_000
 """Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes. Other writes may also
@@ -218,17 +219,17 @@ MIRRORED_BYTES = 500_000
 """How many bytes `MirroredChanges` keeps."""
 
 FEW_CHANGES = 100
-"""A piece with at most this many changes is searched without a `ChangeIndex`."""
+"""A batch with at most this many changes is searched without a `ChangeIndex`."""
 
 FEW_WATCHERS = 8
-"""While there are at most this many watchers, searching a piece for each is quicker than sorting it."""
+"""While there are at most this many watchers, searching a batch for each is quicker than sorting it."""
 
 BLOCK = 2_000
-"""How many changes of a piece are sorted in one call."""
+"""How many changes of a batch are sorted in one call."""
 
 
 class ChangeIndex:
-    """The changes of a large piece, sorted by key, so that each of many watchers finds its own without reading all.
+    """The changes of a large batch, sorted by key, so that each of many watchers finds its own without reading all.
 
     The first reader sorts them. Any thread may use this: at worst, two of them sort the same block.
     """
@@ -247,7 +248,7 @@ class ChangeIndex:
         return True
 
     def offsets(self, interest: Interest) -> Sequence[int]:
-        """Return where the piece has changes to the key or under the prefix of an interest, in order."""
+        """Return where the batch has changes to the key or under the prefix of an interest, in order."""
         if interest.key is not None:
             [place] = interest.key
             wanted = _rank(place)
@@ -281,7 +282,7 @@ def _rank(place: Hashable) -> Rank:
     return False, place if is_storable else ()
 
 
-class _Piece(msgspec.Struct, gc=False):
+class _Batch(msgspec.Struct, gc=False):
     """Changes that were applied together, and their size in memory."""
 
     changes: Sequence[KeyChange]
@@ -307,9 +308,9 @@ class History:
         self._most_entries = most_entries
         self.most_bytes = most_bytes
         """If this is lowered, the next change drops what no longer fits."""
-        self._pieces: dict[int, _Piece] = {}  # by number
-        self._first = 0  # the number of the oldest piece
-        self.end = 0  # the number of the next piece to add
+        self._batches: dict[int, _Batch] = {}  # by number
+        self._first = 0  # the number of the oldest batch
+        self.end = 0  # the number of the next batch to add
         self._entries = 0
         self._bytes = 0
 
@@ -320,35 +321,35 @@ class History:
         """The number of open watches."""
         return len(self.waiters.opened) - self.copying
 
-    def piece(self, number: int) -> Sequence[KeyChange]:
-        """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
+    def batch(self, number: int) -> Sequence[KeyChange]:
+        """Return the changes of the batch with this number. There are none if the batch was dropped. The number must be
         below `end`."""
-        piece = self._pieces.get(number)
-        return () if piece is None else piece.changes
+        batch = self._batches.get(number)
+        return () if batch is None else batch.changes
 
     def index_of(self, number: int) -> ChangeIndex | None:
-        """Return the index of the piece with this number, or None if it needs none or was dropped."""
-        piece = self._pieces.get(number)
-        if piece is None or len(piece.changes) <= FEW_CHANGES or len(self.waiters.opened) <= FEW_WATCHERS:
+        """Return the index of the batch with this number, or None if it needs none or was dropped."""
+        batch = self._batches.get(number)
+        if batch is None or len(batch.changes) <= FEW_CHANGES or len(self.waiters.opened) <= FEW_WATCHERS:
             return None
-        if piece.index is None:
-            piece.index = ChangeIndex(piece.changes)
-        return piece.index
+        if batch.index is None:
+            batch.index = ChangeIndex(batch.changes)
+        return batch.index
 
     def find(self, revision: int) -> int:
-        """Return the number of the first piece with changes after `revision`."""
+        """Return the number of the first batch with changes after `revision`."""
         first = self._first
 
         def last_revision(number: int) -> int:
-            changes = self.piece(number)
+            changes = self.batch(number)
             return changes[-1].revision if changes else 0
 
         return first + bisect_right(range(first, self.end), revision, key=last_revision)
 
     def has_changed(self, key: bytes, after: int) -> bool:
         """Whether the history has a change to an encoded key after this revision."""
-        pieces = map(self.piece, range(self.find(after), self.end))
-        return any(change.key == key and change.revision > after for piece in pieces for change in piece)
+        batches = map(self.batch, range(self.find(after), self.end))
+        return any(change.key == key and change.revision > after for batch in batches for change in batch)
 
     def changes_after(self, revision: int, most: float = inf) -> list[KeyChange] | None:
         """Return all changes after a revision that readers can see, in order. Returns None if some were dropped or have
@@ -357,12 +358,12 @@ class History:
         if is_installing or not self._reaches(self._machine.revision):
             return None
         found: list[KeyChange] = []
-        for piece in map(self.piece, range(self.find(revision), self.end)):
-            first = bisect_right(piece, revision, key=attrgetter("revision"))
-            if len(found) + len(piece) - first > most:
+        for batch in map(self.batch, range(self.find(revision), self.end)):
+            first = bisect_right(batch, revision, key=attrgetter("revision"))
+            if len(found) + len(batch) - first > most:
                 return None
-            found += piece[first:]
-        return found if revision >= self.oldest else None  # check last: `oldest` is updated before a piece is dropped
+            found += batch[first:]
+        return found if revision >= self.oldest else None  # check last: `oldest` is updated before a batch is dropped
 
     def _reaches(self, revision: int) -> bool:
         """Whether the changes up to a revision have been added. Waits briefly if the node's thread is about to."""
@@ -394,9 +395,9 @@ class History:
         self.announced = revision
 
     def keep(self, changes: Sequence[KeyChange]) -> None:
-        """Add changes as one or more pieces, and find the affected watchers."""
+        """Add changes as one or more batches, and find the affected watchers."""
         count = len(changes)
-        size = PIECE_BYTES + CHANGE_BYTES * count
+        size = BATCH_BYTES + CHANGE_BYTES * count
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
         if type(changes) is Removal:
@@ -406,7 +407,7 @@ class History:
                 size += len(each.stored_key) + len(each.previous or b"")
         number = self.end
         if count > self._most_entries or size > self.most_bytes:
-            if changes[0].revision != changes[-1].revision:  # too large for one piece, so add each operation by itself
+            if changes[0].revision != changes[-1].revision:  # too large for one batch, so add each operation by itself
                 for _, command in groupby(changes, attrgetter("revision")):
                     self.keep(tuple(command))
                 return
@@ -416,15 +417,15 @@ class History:
             self._bytes += size
             if self._entries > self._most_entries or self._bytes > self.most_bytes:
                 self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
-            self._pieces[number] = _Piece(changes, size)
+            self._batches[number] = _Batch(changes, size)
             self.end += 1
         if self.waiters.opened:
             self.waiters.settle()
             self.waiters.find(changes, number)
 
     def _make_room(self, most_dropped: int, size: int) -> None:
-        """Drop old pieces to make room for a new one of `size` bytes, which the totals already include. Stop after
-        about `most_dropped` changes, unless the old pieces alone still take too many bytes."""
+        """Drop old batches to make room for a new one of `size` bytes, which the totals already include. Stop after
+        about `most_dropped` changes, unless the old batches alone still take too many bytes."""
         fewest_left = self._entries - most_dropped
         self._drop_first()
         while self._entries > self._most_entries or self._bytes > self.most_bytes:
@@ -433,19 +434,19 @@ class History:
             self._drop_first()
 
     def _drop_first(self) -> None:
-        piece = self._pieces[self._first]
-        self.oldest = piece.changes[-1].revision  # first, so that a reader who misses the piece knows why
+        batch = self._batches[self._first]
+        self.oldest = batch.changes[-1].revision  # first, so that a reader who misses the batch knows why
         self._first += 1
-        del self._pieces[self._first - 1]
-        self._entries -= len(piece.changes)
-        self._bytes -= piece.bytes
+        del self._batches[self._first - 1]
+        self._entries -= len(batch.changes)
+        self._bytes -= batch.bytes
 
     def _drop_all(self, revision: int) -> None:
-        """Drop everything up to `revision`. This skips one piece number, so that waiting cursors notice the gap."""
-        self.oldest = revision  # first, so that a reader who misses a piece knows why
+        """Drop everything up to `revision`. This skips one batch number, so that waiting cursors notice the gap."""
+        self.oldest = revision  # first, so that a reader who misses a batch knows why
         self._first = self.end + 1
         self.end = self._first
-        self._pieces = {}
+        self._batches = {}
         self._entries = 0
         self._bytes = 0
 
@@ -500,12 +501,12 @@ class MirroredChanges(History):
 
 
 class Found(NamedTuple):
-    """The changes of one revision that are relevant to the watcher. They are among the items `[start:stop]` of piece
-    number `piece`."""
+    """The changes of one revision that are relevant to the watcher. They are among the items `[start:stop]` of batch
+    number `batch`."""
 
     revision: int
     changes: Sequence[KeyChange]
-    piece: int
+    batch: int
     start: int
     stop: int
 
@@ -523,16 +524,16 @@ class Cursor:
         self.revision = after
         """The reader has seen all changes up to this revision."""
         self.first: int | None = None
-        """The number of the first piece that may contain new changes for the watcher. The node's thread sets this
+        """The number of the first batch that may contain new changes for the watcher. The node's thread sets this
         number, and the cursor resets it to None."""
         self.closed = False
         """Whether the cursor was closed."""
         self.history = history
         self._process = process_id()
         self._armed = False
-        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the number of a large piece, and `_offsets_in` it
+        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the number of a large batch, and `_offsets_in` it
         self._next: tuple[int, int] | None = (history.find(after), 0)
-        """The piece and the item where the search continues, or None while the cursor is armed."""
+        """The batch and the item where the search continues, or None while the cursor is armed."""
         if after < history.oldest:
             raise self._lost()
         history.waiters.opened[self] = None
@@ -565,21 +566,21 @@ class Cursor:
     def passed(self, found: Found) -> None:
         """Mark these changes as read, and look for the next ones. From now on, `HistoryLost` is raised only if the next
         ones are dropped."""
-        self._look_ahead(found.revision, found.piece, found.stop)
+        self._look_ahead(found.revision, found.batch, found.stop)
 
     def restart(self, revision: int) -> None:
         """Continue after this revision. Raises `HistoryLost` if later changes were dropped."""
         first = self.history.find(revision)
-        # Check after the search, because `_drop_first` updates `oldest` before it drops a piece.
+        # Check after the search, because `_drop_first` updates `oldest` before it drops a batch.
         if revision < self.history.oldest:
             raise self._lost()
         self._look_ahead(revision, first, 0)
 
-    def _look_ahead(self, revision: int, piece: int, at: int) -> None:
-        following: tuple[int, int] | None = (piece, at)
+    def _look_ahead(self, revision: int, batch: int, at: int) -> None:
+        following: tuple[int, int] | None = (batch, at)
         try:
-            found = self._find_next(revision, piece, at)
-            following = None if found is None else (found.piece, found.start)
+            found = self._find_next(revision, batch, at)
+            following = None if found is None else (found.batch, found.start)
         except HistoryLost:
             pass  # the next read raises it again
         self._next = following
@@ -591,10 +592,10 @@ class Cursor:
         while True:
             end = history.end
             while number < end:
-                piece = history.piece(number)
-                if not piece and past < history.oldest:
+                batch = history.batch(number)
+                if not batch and past < history.oldest:
                     raise self._lost()
-                if at < len(piece) and (found := self._find_in(piece, number, at, past)) is not None:
+                if at < len(batch) and (found := self._find_in(batch, number, at, past)) is not None:
                     return found
                 number += 1
                 at = 0
@@ -606,25 +607,25 @@ class Cursor:
             history.waiters.arm(self)  # then look again, because a change may have been added just before
             self._armed = True
 
-    def _find_in(self, piece: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
-        """Find the first relevant changes after revision `past` in one piece, from the offset `at` on."""
+    def _find_in(self, batch: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
+        """Find the first relevant changes after revision `past` in one batch, from the offset `at` on."""
         covers = self.interest.covers
-        offsets = range(len(piece)) if len(piece) <= FEW_CHANGES else self._offsets_in(piece, number)
+        offsets = range(len(batch)) if len(batch) <= FEW_CHANGES else self._offsets_in(batch, number)
         for first in range(bisect_left(offsets, at), len(offsets)):
             start = offsets[first]
-            revision = piece[start].revision
-            if revision > past and covers(place_of(piece[start])):
-                stop = bisect_right(piece, revision, start, key=attrgetter("revision"))
-                candidates = map(piece.__getitem__, offsets[first : bisect_left(offsets, stop)])
+            revision = batch[start].revision
+            if revision > past and covers(place_of(batch[start])):
+                stop = bisect_right(batch, revision, start, key=attrgetter("revision"))
+                candidates = map(batch.__getitem__, offsets[first : bisect_left(offsets, stop)])
                 changes = [change for change in candidates if covers(place_of(change))]
                 return Found(revision, changes, number, start, stop)
         return None
 
-    def _offsets_in(self, piece: Sequence[KeyChange], number: int) -> Sequence[int]:
-        """Return where a large piece may have relevant changes. The answer is kept for the piece's next revisions."""
+    def _offsets_in(self, batch: Sequence[KeyChange], number: int) -> Sequence[int]:
+        """Return where a large batch may have relevant changes. The answer is kept for the batch's next revisions."""
         if self._offsets[0] != number:
             index = self.history.index_of(number)
-            self._offsets = (number, range(len(piece)) if index is None else index.offsets(self.interest))
+            self._offsets = (number, range(len(batch)) if index is None else index.offsets(self.interest))
         return self._offsets[1]
 
     def _lost(self) -> HistoryLost:
@@ -642,7 +643,7 @@ class Cursor:
 
 class Tap:
     """Like a `Cursor`, but for the node's thread, which passes the changes on to another process. It doesn't search the
-    pieces, so that its user can spread that work over several steps."""
+    batches, so that its user can spread that work over several steps."""
 
     def __init__(
         self, history: History, interest: Interest, wake: Callable[[], object], after: int, *, is_watch: bool
@@ -666,10 +667,10 @@ class Tap:
         first = self.first
         if first is None or self.revision >= history.oldest:
             return False
-        return first < 0 or (first < history.end and not history.piece(first))
+        return first < 0 or (first < history.end and not history.batch(first))
 
     def take(self) -> range | None:
-        """Return the numbers of the pieces that may have new changes of interest, or None if some were dropped. In
+        """Return the numbers of the batches that may have new changes of interest, or None if some were dropped. In
         either case, continue with the next change."""
         history = self._history
         first = self.first

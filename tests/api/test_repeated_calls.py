@@ -247,4 +247,4 @@ def test_a_registration_keeps_no_old_values(tmp_path):
     with alone(tmp_path, "connected-none", timeout=60) as d, d.register("key", "old") as registration:
         registration.update("new")
         history = copy_of(d).history
-        assert {change.value for number in range(history.end) for change in history.piece(number)} == {b""}
+        assert {change.value for number in range(history.end) for change in history.batch(number)} == {b""}

@@ -429,7 +429,7 @@ def test_a_watch_does_not_keep_the_values_that_it_has_returned(node, connect):
             node[f"users/{number}"] = number
             assert watch.next(60).events[0].value == number
         history = watch._reader.cursor.history
-        assert sum(len(history.piece(number)) for number in range(history.end)) == 1
+        assert sum(len(history.batch(number)) for number in range(history.end)) == 1
 
 
 @ONLY_POSIX

@@ -245,7 +245,7 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
     idle = Reader(world, Interest(), 0)
     for number in range(2_000):
         world.batch([put("k", str(number) + "x" * 10_000)])
-    kept = list(world.history._pieces.values())
+    kept = list(world.history._batches.values())
     held = sum(len(change.previous or b"") + CHANGE_BYTES for piece in kept for change in piece.changes)
     assert len(kept) > 50 and held <= 1 << 20
     with pytest.raises(HistoryLost):
@@ -263,7 +263,7 @@ def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
     assert world.history.oldest == DROP_AT_ONCE
     for _ in range(5):
         world.batch([put("b", 1)])
-    assert sum(len(piece.changes) for piece in world.history._pieces.values()) <= count
+    assert sum(len(piece.changes) for piece in world.history._batches.values()) <= count
 
 
 def test_large_values_replace_many_small_changes() -> None:
@@ -275,7 +275,7 @@ def test_large_values_replace_many_small_changes() -> None:
         world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
     for _ in range(6):
         world.batch([put("large", bytes(size))])
-        assert sum(piece.bytes for piece in world.history._pieces.values()) < 5.1 * size
+        assert sum(piece.bytes for piece in world.history._batches.values()) < 5.1 * size
 
 
 def test_many_watches_of_single_keys_cost_what_one_costs() -> None:

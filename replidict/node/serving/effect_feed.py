@@ -469,7 +469,7 @@ class EffectFeed(Feed):
         firsts = [numbers.start for numbers in taken if numbers is not None]
         if len(firsts) < len(taken):
             return None
-        return [*map(history.piece, range(min(firsts, default=history.end), history.end))]
+        return [*map(history.batch, range(min(firsts, default=history.end), history.end))]
 
     def _keys_of_update(self) -> tuple[list[Stream], bool]:
         """Return what an update says about the copied keys, and whether that replaces the copy."""
@@ -520,7 +520,7 @@ class EffectFeed(Feed):
         deadlines = map(_without_value, self._rows(unwritten))
 
         first_missed = history.find(resume.revision)
-        batches = [history.piece(number) for number in range(first_missed, history.end)]
+        batches = [history.batch(number) for number in range(first_missed, history.end)]
         return chain(self._changes_of_copy(batches, resume.revision), deadlines)
 
     def _changes_of_copy(self, batches: list[Sequence[KeyChange]], after: int = 0) -> Stream:
@@ -569,7 +569,7 @@ class EffectFeed(Feed):
             batch_numbers = range(0) if tap.first is None else tap.take()  # None if changes were dropped
             taken.append((number, tap, after, batch_numbers))
         first = min((numbers.start for *_, numbers in taken if numbers), default=history.end)
-        batches = [(history.piece(at), history.index_of(at)) for at in range(first, history.end)]
+        batches = [(history.batch(at), history.index_of(at)) for at in range(first, history.end)]
         oldest = history.oldest
 
         def events(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
