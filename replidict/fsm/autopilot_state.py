@@ -1,4 +1,4 @@
-"""What the log records, beside the members, for a cluster that looks after itself (see `raft.discovery.autopilot`)."""
+"""The part of a configuration that only a cluster with `discover` has (see `raft.discovery.autopilot`)."""
 
 from __future__ import annotations
 

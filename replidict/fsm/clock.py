@@ -35,14 +35,15 @@ class Deadline(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class ExpiringKey(Deadline, frozen=True, order=True, gc=False):
-    """All that is kept about the expiry of a key. Its `number` is its position, and `at` is `NEVER` if it has only a
-    lease. No optional field uses None, because the heap may compare all fields of two records of the same key."""
+    """The deadline and the lease of a key. `number` is the key's position, and `at` is `NEVER` if it has only a lease.
+    No field uses None for "not set", because the heap may compare all fields of two records of the same key."""
 
     key: Hashable
     lease_id: int
     """The key's lease, or `NO_LEASE`."""
     wall_ms: int
-    """The Unix time at which an adapter's entry ends, or 0. Only the operations in `commands.Dated` act on it."""
+    """The key's wall-clock deadline as a Unix time in milliseconds, or 0. Adapters for other libraries set it. Only the
+    operations in `commands.Dated` act on it."""
 
     @property
     def lease(self) -> int | None:
@@ -109,6 +110,7 @@ class Deadlines(Generic[Record]):
         free(stale)
 
     def _changed(self) -> None:
+        """Drop stale records from the top of the heap, and update `earliest` and `kinds_in_use`."""
         # Rebuild the heap while that is still faster than skipping its stale records.
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
             self._rebuild_heap()
@@ -124,7 +126,7 @@ class Deadlines(Generic[Record]):
     def due(self, milliseconds: int) -> Iterator[tuple[int, int]]:
         """Yield the deadlines up to this time in order, each with its object's number. Nothing may change meanwhile."""
         heap = self._heap
-        candidates = [(heap[0], 0)] if heap else []  # in a heap, no record is earlier than its parent
+        candidates = [(heap[0], 0)] if heap else []  # walk down from the root: no record is earlier than its parent
         while candidates and candidates[0][0].at <= milliseconds:
             entry, index = heapq.heappop(candidates)
             if self.entries.get(entry.number) is entry:
@@ -163,5 +165,5 @@ class ClusterClock:
         return (self.leases.get(lease) or 0) > self.now
 
     def time_after(self, milliseconds: int) -> int:
-        """Return the time that the clock shows after a `Tick` with this time (rule 1)."""
+        """Return the time that the clock shows after a `Tick` with this time. The clock never goes back."""
         return max(self.now, min(milliseconds, LATEST))

@@ -1,5 +1,7 @@
 """The commands that the log can contain, and the results of applying them.
 
+Each log entry is one command. A program's writes are *operations*, such as `Put`, and are sent in a `Batch` command.
+
 Rules:
 
 1. A command describes a change completely. Its keys and values are already encoded.
@@ -36,7 +38,7 @@ class _Operation(msgspec.Struct, frozen=True, array_like=True):
     """The feature level that the cluster must have reached before this operation is proposed."""
 
     traits: ClassVar[Traits]
-    """What the operation touches, opens and costs. Each subclass has a record of its own."""
+    """Which keys and locks the operation uses, what it creates, and how much work it is. Every subclass sets this."""
 
     def needed_level(self) -> int:
         """Return the highest `level` of this operation and of the operations that it contains."""
@@ -427,13 +429,13 @@ class TakeJob(_Operation, frozen=True, tag=46):
     wait: bool
 
     def is_limited(self) -> bool:
-        """Whether a job that the request has to wait for is only reserved, until `StartJob`."""
+        """Whether the worker has limits. If so, a job that it has to wait for is only reserved until `StartJob`."""
         return False
 
 
 class TakeLimitedJob(TakeJob, frozen=True, tag=51):
-    """A `TakeJob` of a worker with limits, as in `StartJob`. If the request has to wait, the job that it gets later is
-    only reserved, and the worker must send `StartJob`."""
+    """A `TakeJob` of a worker that limits the number and duration of attempts (see `StartJob`). If the request has to
+    wait, the job that it gets later is only reserved, and the worker must send `StartJob`."""
 
     level: ClassVar[int] = 4
     traits = Traits(
@@ -515,7 +517,7 @@ class GiveBackJob(_Operation, frozen=True, tag=47):
 
 
 class EndAttempt(GiveBackJob, frozen=True, tag=53):
-    """A `GiveBackJob` that also says what becomes of the job."""
+    """A `GiveBackJob` that can also record an error, leave the attempt uncounted, or mark the job as failed."""
 
     level: ClassVar[int] = 4
     traits = Traits(
@@ -572,7 +574,8 @@ class SetJobError(_Operation, frozen=True, tag=96):
 
 
 class RetryJob(_Operation, frozen=True, tag=54):
-    """Make a failed job wait again, without attempts or an error. Returns whether there was such a job."""
+    """Put a failed job back into its queue, and reset its attempts and its error. Returns whether there was such a
+    job."""
 
     level: ClassVar[int] = 4
     traits = Traits(words="retry job {number} of {prefix}", touches=touches.entries, uses=(), opens=(), is_write=True)
@@ -593,9 +596,9 @@ class DestroyEntries(_Operation, frozen=True, tag=56):
     """Remove the entries with these `numbers` from a stream, or from a queue if `jobs` is True. The sender lists at
     most `coordination.PIECE` numbers.
 
-    The last such operation has `last`: the highest number that had been used when the sender listed the entries. It
-    also removes newer entries, and then the stream or queue itself. Returns whether that is gone. If too many entries
-    are new, it is not, and the sender must list them again.
+    Only the final operation sets `last`, to the highest number that had been used when the sender listed the entries.
+    That operation also removes newer entries, and then the stream or queue itself. Returns whether the stream or queue
+    is gone. If there are too many newer entries, it returns False, and the sender must list them again.
     """
 
     level: ClassVar[int] = 4
@@ -677,6 +680,7 @@ class AdoptEntries(_Operation, frozen=True, tag=49):
 
 
 def _work_of_transaction(op: Transact) -> int:
+    """Return the work of a transaction: that of its keys, plus one for each write other than `Put` or `Delete`."""
     slow_writes = sum(type(write) not in (Put, Delete) for write in paced(op.writes))
     return max(count_keys(op.named_keys()) + slow_writes, PLAIN_WORK)
 
@@ -810,7 +814,7 @@ class Expire(_KeyOperation, frozen=True, tag=13):
 
 
 class DatedExpire(Expire, frozen=True, tag=101):
-    """An `Expire` that goes by the wall clock, too: see `Dated`."""
+    """An `Expire` that also checks and sets the key's wall-clock deadline (see `Dated`)."""
 
     level: ClassVar[int] = 6
     traits = Traits(words="expire {key} in {ttl_ms}", touches=touches.key, uses=(), opens=(), is_write=True)
@@ -818,7 +822,7 @@ class DatedExpire(Expire, frozen=True, tag=101):
 
 
 class DatedAdd(Add, frozen=True, tag=102):
-    """An `Add` with an optional ttl that goes by the wall clock, too: see `Dated`."""
+    """An `Add` with an optional ttl, which also checks and sets the key's wall-clock deadline (see `Dated`)."""
 
     level: ClassVar[int] = 6
     traits = Traits(words="add {key} = {value}", touches=touches.key, uses=(), opens=(), is_write=True, values=_value)
@@ -831,7 +835,8 @@ class DatedAdd(Add, frozen=True, tag=102):
 
 
 class DatedIncrement(Increment, frozen=True, tag=103):
-    """An `Increment` with an optional ttl for a new key that goes by the wall clock, too: see `Dated`."""
+    """An `Increment` with an optional ttl for a new key. It also checks and sets the key's wall-clock deadline (see
+    `Dated`)."""
 
     level: ClassVar[int] = 6
     traits = Traits(
@@ -894,7 +899,8 @@ class RenewLeases(_Operation, frozen=True, tag=15):
 class EndLeases(_Operation, frozen=True, tag=16):
     """End leases, remove their keys, and release their locks and jobs. Returns how many of the leases were open.
 
-    From level 4 on, this returns None if there was more to end than one entry may. The sender must then repeat it.
+    From level 4 on, one log entry may remove only so many keys and requests. If some are left, this returns None, and
+    the sender must repeat the operation.
     """
 
     level: ClassVar[int] = 2
@@ -980,8 +986,8 @@ class CreateToken(_Operation, frozen=True, tag=70):
 
 
 class UpdateToken(_Operation, frozen=True, tag=74):
-    """Replace the prefixes of an access token that are not None and, with `sets_ttl`, its ttl. If it loses a right, it
-    also loses its sessions and leases. Returns whether there is such a token."""
+    """Change an access token: `read` and `write` unless they are None, and its ttl if `sets_ttl` is True. If the token
+    loses a right, it also loses its sessions and leases. Returns whether there is such a token."""
 
     level: ClassVar[int] = 6
     traits = Traits(
@@ -1021,7 +1027,7 @@ class RefusedWrite(_Operation, frozen=True, tag=73):
 
 
 class CloseSession(_Operation, frozen=True, tag=64):
-    """Forget a session and its results, because its process has ended. Result: whether it was open."""
+    """Forget a session and its results, because its process has ended. Returns whether it was open."""
 
     level: ClassVar[int] = 5
     traits = Traits(
@@ -1099,12 +1105,12 @@ OwnOperation: TypeAlias = (
     | CloseSession
     | SetQuota
 )
-"""The operations that a process makes in its own name."""
+"""All operations except `AsToken`, which wraps one of these."""
 
 
 class AsToken(_Wrapper, frozen=True, tag=72):
-    """An operation that a trusted process makes for the holder of the access token with this id. Returns its result.
-    Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
+    """An operation that a trusted process sends on behalf of the holder of the access token with this id. Returns its
+    result. Refused with `AccessDenied` if the token doesn't allow it, or is no longer valid."""
 
     level: ClassVar[int] = 5
     traits = Traits(
@@ -1113,7 +1119,7 @@ class AsToken(_Wrapper, frozen=True, tag=72):
         uses=(),
         opens=(),
         is_write=False,
-        # Each has a guard of its own, so nothing else limits their results and sums together.
+        # Each `AsToken` gets its own `TokenGuard`, so only this minimum limits the total size of a batch's results.
         work=lambda op: max(work_of(op.operation), BATCH_WORK // 64),
     )
     token_id: str
@@ -1131,12 +1137,15 @@ Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 
 
 def count_writes(operation: Part) -> int:
-    """Return how many writes an operation stands for: one per key of an update or transaction, and none for upkeep."""
+    """Return how many writes an operation stands for: one per key of an update or transaction, none if it only manages
+    sessions, leases, locks or attempts at jobs, and otherwise one."""
     while isinstance(operation, _Wrapper):
         operation = operation.operation
     if isinstance(operation, Update):
         return len(operation.items)
-    return len(operation.writes) if isinstance(operation, Transact) else operation.traits.is_write
+    if isinstance(operation, Transact):
+        return len(operation.writes)
+    return operation.traits.is_write
 
 
 def parts_of(operation: Part) -> Iterator[Part]:
@@ -1155,12 +1164,13 @@ def names_touched(part: Part, *kinds: str) -> list[str]:
 
 
 def request_of(part: Any) -> tuple[int, str | None]:
-    """Return the request that an operation `uses`, and the name of its lock, or None if it is for a job."""
-    return part.request, next(iter(names_touched(part, "lock")), None)
+    """Return the id of an operation's request, and the name of the requested lock, which is None for a job."""
+    lock_names = names_touched(part, "lock")
+    return part.request, lock_names[0] if lock_names else None
 
 
 def opened_by(operations: Sequence[Any]) -> tuple[list[int], list[tuple[int, str | None]]]:
-    """Return the leases that these operations may open, and the requests, as in `request_of`."""
+    """Return the leases and the requests that these operations may open. Each request is given as by `request_of`."""
     leases = []
     requests = []
     for operation in operations:
@@ -1290,14 +1300,14 @@ _decode_operation: Callable[[bytes], Operation] = msgspec.msgpack.Decoder(Operat
 
 
 def check(operation: Operation) -> None:
-    """Raise `TypeError` if an operation can't be decoded after encoding. In the log, it would permanently stop every
-    node."""
+    """Raise `TypeError` if an operation can't be decoded after encoding. If such an operation reached the log, it would
+    permanently stop every node."""
     try:
         _decode_operation(encode(operation))
     except (TypeError, ValueError, OverflowError) as error:
         reraise_signal()
         raise TypeError(
-            f"{type(operation).__name__} has an argument of a wrong kind, and was not sent: {error}"
+            f"{type(operation).__name__} has an argument of the wrong type, and was not sent: {error}"
         ) from error
 
 
@@ -1309,8 +1319,8 @@ def decode_at(index: int, data: bytes) -> Command:
     except ValueError as error:
         raise StorageError(
             f"entry {index} of the log is a command that this release does not know, so a newer one wrote it: {error}. "
-            "This node has stopped, so as not to differ from the others. Upgrade replidict here to the release of the "
-            "other nodes, then open it again: what was acknowledged is there"
+            "This node has stopped, so that its data won't differ from the other nodes'. Upgrade replidict here to "
+            "their release, then open the dict again. No acknowledged write is lost"
         ) from error
 
 
@@ -1361,7 +1371,9 @@ _CHANGING = (b"\x03", b"\x06", TIMED)
 def without_operations(command: bytes) -> bytes:
     """Return the replacement for an oversized command: an empty batch for a batch, otherwise a no-op."""
     batch = decode(command)
-    return encode(Batch(batch.session, batch.sequence, batch.acknowledged, [])) if isinstance(batch, Batch) else NO_OP
+    if not isinstance(batch, Batch):
+        return NO_OP
+    return encode(Batch(batch.session, batch.sequence, batch.acknowledged, []))
 
 
 def may_be_proposed(data: bytes) -> bool:

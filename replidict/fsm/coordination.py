@@ -5,14 +5,15 @@ Rules:
 1. A `Tick` removes the keys that are due as one change, in order of deadline. `EndLeases` removes the keys of its
    leases as one change, too.
 2. When leases end, all their requests are dequeued before any lock is granted.
-3. From feature level 4 on, one log entry ends only a *piece* of what is due, so that it never holds up a node for
-   long: `PIECE` keys, `PIECE` delayed jobs, and leases with that many keys and requests. The rest is *overdue*, and the
-   leader appends more `Tick` entries. Each kind has its own limit, so that no lock has to wait for a backlog of keys.
-4. A lease is split only if it is larger than a piece. Its keys go first, so that the next holder of its lock never
-   sees them.
+3. From feature level 4 on, one log entry handles only part of what is due, so that it never holds up a node for long:
+   `PER_ENTRY_MAX` keys, as many delayed jobs, and leases with that many keys and requests in total. The rest is
+   *overdue*, and the leader appends more `Tick` entries. Each kind has its own limit, so that no lock has to wait for a
+   backlog of keys.
+4. A lease is split over several entries only if it alone exceeds that limit. Its keys go first, so that the next holder
+   of its lock never sees them.
 5. An overdue key expires at once when an operation names it, so no write acts on a key whose time is over.
-6. From level 4 on, clearing more keys than a piece leaves their rows for deadlines and jobs behind, as *orphans*.
-   Nothing reads these rows, and each `Tick` deletes a piece of them.
+6. From level 4 on, clearing more than `PER_ENTRY_MAX` keys leaves their rows for deadlines and jobs behind, as
+   *orphans*. Nothing reads these rows, and each `Tick` deletes up to `PER_ENTRY_MAX` of them.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ from replidict.fsm.queues import QueueTable
 from replidict.runtime.long_work import paced
 
 PIECE = 1000
-"""How much one log entry ends (rule 3). Every node must use the same number, so changing it needs a new feature
-level."""
+"""How many keys, jobs or requests one log entry may expire or remove, so that it never holds up a node for long. Every
+node must use the same number, so changing it needs a new feature level."""
 
 
-class Piece(NamedTuple):
-    """What one log entry ends."""
+class Cleanup(NamedTuple):
+    """The keys, leases, requests and jobs that one log entry removes or handles, because their time is up."""
 
     keys: list[Hashable]
     leases: list[int]
@@ -51,10 +52,10 @@ class Piece(NamedTuple):
     jobs: list[int]
     """The positions of the jobs whose delay or time limit is over."""
     is_last: bool
-    """Whether nothing is left to end afterwards."""
+    """Whether nothing is left for a later entry."""
 
 
-_NOTHING = Piece([], [], [], [], is_last=True)
+_NOTHING = Cleanup([], [], [], [], is_last=True)
 
 
 class CoordinationState:
@@ -74,7 +75,7 @@ class CoordinationState:
         self.draining: set[str] = set()
         """The prefixes of the quotas that have keys left for a `Tick` to evict (see `size.eviction`)."""
         self.limit = sys.maxsize
-        """The size of a piece at the cluster's feature level."""
+        """`PER_ENTRY_MAX`, or no limit below feature level 4."""
         self._budget = self.limit
         self._has_level_4 = False
         self._has_level_5 = False
@@ -93,7 +94,8 @@ class CoordinationState:
 
     @property
     def has_overdue(self) -> bool:
-        """Whether the clock has passed a deadline that has not taken effect yet (rule 3)."""
+        """Whether the clock has passed a deadline that has not taken effect yet, because too much was due for one
+        `Tick`."""
         return bool(self.clock.deadlines) and self.clock.is_due(self.clock.now)
 
     @property
@@ -107,21 +109,21 @@ class CoordinationState:
         """Advance the clock, and remove keys and leases that have expired."""
         if tick.milliseconds > self.clock.now:
             self.dirty.add("clock")
-        if tick.token > self.locks.token:
+        if tick.token > self.locks.token:  # the cluster was recovered or restored
             self.locks.token = tick.token
             self.queues.skip()
             self.dirty.add("token")
-        piece = self.due(tick.milliseconds)
+        cleanup = self.due(tick.milliseconds)
         self.clock.now = self.clock.time_after(tick.milliseconds)
-        self.expired += len(piece.keys) + len(piece.leases)
-        self._end(piece, "expire")
+        self.expired += len(cleanup.keys) + len(cleanup.leases)
+        self._end(cleanup, "expire")
         for position in self._orphans[-self.limit :]:
             self.leases.delete_orphan(position)
             self.queues.dirty_jobs.add(position)
         del self._orphans[-self.limit :]
 
-    def due(self, milliseconds: int) -> Piece:
-        """Return what a `Tick` with this time would end. This changes nothing."""
+    def due(self, milliseconds: int) -> Cleanup:
+        """Return what a `Tick` with this time would remove. This changes nothing."""
         clock = self.clock
         limit = self.limit
         now = clock.time_after(milliseconds)
@@ -129,63 +131,68 @@ class CoordinationState:
             return _NOTHING
         due_keys = clock.keys.due(now)
         due_jobs = clock.jobs.due(now)
-        by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
         jobs = [position for _, position in islice(due_jobs, limit)]
-        leases, split, is_last = self._fitting(lease for _, lease in clock.leases.due(now))
-        by_deadline += [(clock.leases.get(lease) or 0, self.leases.keys_of(lease, limit)) for lease in leases + split]
+        leases, split, all_leases_fit = self._fitting(lease for _, lease in clock.leases.due(now))
+
+        # Keys expire in the order of their deadlines, whether that is their own or their lease's.
+        by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
+        for lease in leases + split:
+            deadline = clock.leases.get(lease) or 0
+            by_deadline.append((deadline, self.leases.keys_of(lease, limit)))
         by_deadline.sort(key=lambda pair: pair[0])
-        return Piece(
-            keys=list({key: None for _, keys in by_deadline for key in keys}),
-            leases=leases,
-            requests=self._first_requests(split),
-            jobs=jobs,
-            is_last=is_last and next(due_keys, None) is None and next(due_jobs, None) is None,
-        )
+        unique_keys = {key: None for _, keys in by_deadline for key in keys}
+
+        is_last = all_leases_fit and next(due_keys, None) is None and next(due_jobs, None) is None
+        return Cleanup(list(unique_keys), leases, self._first_requests(split), jobs, is_last)
 
     def _size(self, lease: int) -> int:
+        """Return how much a lease counts towards `limit`: one for itself, and one for each key and request."""
         requests = len(self.locks.requests_of(lease)) + len(self.queues.requests_of(lease))
         return 1 + len(self.leases.open[lease].keys) + requests
 
     def _fitting(self, leases: Iterable[int]) -> tuple[list[int], list[int], bool]:
-        """Return the first leases that fit into one piece, the first lease alone if it must be split (rule 4), and
-        whether all leases fit."""
+        """Choose which of these leases one log entry ends. Returns `(whole, split, all_fit)`.
+
+        `whole` has the first leases that fit within `limit` together. If the very first lease is too large by itself,
+        it is in `split` instead, which is otherwise empty.
+        """
         fitting: list[int] = []
         room = self.limit
         for lease in leases:
             room -= self._size(lease)
             if room < 0:
-                return fitting, [] if fitting else [lease], False
+                split = [] if fitting else [lease]
+                return fitting, split, False
             fitting.append(lease)
         return fitting, [], True
 
     def _first_requests(self, split: list[int]) -> list[tuple[int, int]]:
-        """Return the requests of a split lease that fit into the piece, after its keys."""
-        return [
-            (lease, request)
-            for lease in split
-            for request in heapq.nsmallest(
-                self.limit - len(self.leases.open[lease].keys),
-                [*self.locks.requests_of(lease), *self.queues.requests_of(lease)],
-            )
-        ]
+        """Return those requests of a split lease that fit within `limit` after its keys, each as (lease, request)."""
+        found = []
+        for lease in split:
+            room = self.limit - len(self.leases.open[lease].keys)
+            requests = [*self.locks.requests_of(lease), *self.queues.requests_of(lease)]
+            found += [(lease, request) for request in heapq.nsmallest(room, requests)]
+        return found
 
-    def _end(self, piece: Piece, kind: Literal["delete", "expire"]) -> None:
-        if piece is _NOTHING:
+    def _end(self, cleanup: Cleanup, kind: Literal["delete", "expire"]) -> None:
+        """Remove the keys first, and then end the leases and requests. `kind` is what watches see for the keys."""
+        if cleanup is _NOTHING:
             return
-        if piece.keys:
-            self._remove(piece.keys, kind)
-        for lease in piece.leases:
+        if cleanup.keys:
+            self._remove(cleanup.keys, kind)
+        for lease in cleanup.leases:
             self.leases.remove(lease)
-        self.locks.end(piece.leases)
-        self.queues.end(piece.leases, piece.jobs)
-        for lease, request in piece.requests:
+        self.locks.end(cleanup.leases)
+        self.queues.end(cleanup.leases, cleanup.jobs)
+        for lease, request in cleanup.requests:
             if (name := self.locks.requests_of(lease).get(request)) is not None:
                 self.locks.release(name, request)
             else:
                 self.queues.give_back(request, None, self.queues.lease_error)
 
     def begin_batch(self) -> None:
-        """Allow the `EndLeases` operations of the next batch to end about one piece between them."""
+        """Reset the budget that all `EndLeases` operations of one batch share."""
         self._budget = self.limit
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
@@ -196,7 +203,7 @@ class CoordinationState:
         leases, split, is_last = self._fitting(paced(known))
         self._budget -= sum(map(self._size, leases + split))
         keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self.limit)]
-        self._end(Piece(keys, leases, self._first_requests(split), [], is_last), "delete")
+        self._end(Cleanup(keys, leases, self._first_requests(split), [], is_last), "delete")
         return len(leases) if is_last else None
 
     def expire_overdue(self, positions: Iterable[int]) -> None:
@@ -246,7 +253,8 @@ class CoordinationState:
         self.forget_cleared(paced(positions), len(positions))
 
     def forget_cleared(self, positions: Iterable[int], count: int) -> None:
-        """Like `forget_keys`, for `count` keys that were cleared (rule 6)."""
+        """Like `forget_keys`, for `count` keys that were cleared. If they are more than `limit`, the rows of their
+        deadlines and jobs are left behind as *orphans*, which later `Tick` entries delete."""
         if count <= self.limit:
             self.forget_keys(positions)
         elif self.leases.expiring or self.queues.jobs:
@@ -256,7 +264,10 @@ class CoordinationState:
             cleared = list(positions)
             expiring = self.leases.orphan(paced(cleared))
             jobs = self.queues.orphan(paced(cleared))
-            self._orphans += {*paced(expiring), *paced(jobs)} if expiring and jobs else expiring + jobs
+            if expiring and jobs:
+                self._orphans += {*paced(expiring), *paced(jobs)}  # a key may have both rows
+            else:
+                self._orphans += expiring + jobs
             self._orphans.sort()
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -272,6 +283,7 @@ class CoordinationState:
         return rows
 
     def _row(self, row: str) -> bytes | None:
+        """Return the current content of the row with this name, or None if it no longer exists."""
         kind, _, name = row.partition(":")
         match kind:
             case _ if kind in (TOKEN_ROW, SESSION_ROW):
@@ -305,9 +317,9 @@ class CoordinationState:
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
         locks.load(_named("lock:", rows), token)
         jobs = dict(_numbered("job:", rows))
-        keys = {item.position for item in items.values()} if jobs else set()
-        self._orphans = sorted(deadlines.orphans.keys() | (jobs.keys() - keys))
-        queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
+        positions = {item.position for item in items.values()} if jobs else set()
+        self._orphans = sorted(deadlines.orphans.keys() | (jobs.keys() - positions))
+        queues.load(_named("series:", rows), _with_key(jobs, positions), _numbered("waiting:", rows), items)
         leases.load(_numbered("lease:", rows), deadlines)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock = clock

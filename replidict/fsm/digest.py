@@ -78,7 +78,7 @@ def session_hash(number: int, session: Session) -> int:
 
 
 def _without_message(result: Any) -> Any:
-    """Remove the text of an error, but not its name (rule 4)."""
+    """Remove the text of an error, which may differ between releases, but keep its name."""
     return result.partition(":")[0] if type(result) is str else result
 
 
@@ -134,7 +134,8 @@ class StateDigest:
         self._deleted = []
 
     def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
-        """Record what has changed. `system_rows` has the previous content of the named rows."""
+        """Buffer the changes, and hash some of the buffer if it has grown large. `system_rows` has the previous content
+        of the named rows."""
         self._changes += changes.rows
         self._changed_sessions |= changes.sessions
         self._bytes += changes.bytes
@@ -153,11 +154,12 @@ class StateDigest:
             self._settle_system_rows()
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
-            self._settle_keys(min(len(self._changes) - len(changes.rows), SETTLE_ROWS + len(changes.rows)))
-        elif len(self._deleted) <= SETTLE_ROWS and (
-            len(self._changes) + len(self._system_rows_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
-        ):
-            self.settle()
+            older_count = len(self._changes) - len(changes.rows)
+            self._settle_keys(min(older_count, SETTLE_ROWS + len(changes.rows)))
+        elif len(self._deleted) <= SETTLE_ROWS:
+            buffered_rows = len(self._changes) + len(self._system_rows_before)
+            if buffered_rows >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
+                self.settle()
 
     def _settle_deleted(self, count: int) -> None:
         """Subtract the hashes of up to `count` removed items."""
@@ -170,6 +172,7 @@ class StateDigest:
         """Hash the first `count` changes to keys. The limit keeps a large backlog from blocking writes."""
         changes = self._changes[:count]
         del self._changes[:count]
+        # For each key, add the hash of its row after its last change, and subtract the one from before its first.
         positions = [*map(attrgetter("position"), changes)]
         last = dict(zip(positions, changes, strict=True))
         first = dict(zip(reversed(positions), reversed(changes), strict=True))
@@ -207,7 +210,7 @@ class StateDigest:
 
 
 class NoDigest(StateDigest):
-    """Saves the hashing for a state that nobody compares. Its digest is empty."""
+    """A `StateDigest` that hashes nothing, for a state that nobody compares. Its digest is empty."""
 
     @override
     def add_keys(self, parts: Iterable[Columns]) -> Iterator[Columns]:

@@ -46,7 +46,8 @@ INDEX_COST = 20
 ADVANCE_AT_ONCE = 10_000
 """How many keys the thread that changes the map sorts into the index for one transaction, at most."""
 MANY_KEYS = 200
-"""Up to this many keys under a prefix are listed for each read. For more, rule 4 applies."""
+"""Up to this many keys under a prefix are listed for each read. For more, the index keeps their order or count between
+reads."""
 ORDERS_MAX = 32
 """For how many prefixes the index keeps an `InsertionOrder`."""
 
@@ -63,7 +64,7 @@ class InsertionOrder:
 
     @property
     def is_bloated(self) -> bool:
-        """Whether so many keys have been added that it is time to begin anew, without the removed ones."""
+        """Whether so many keys have been added that this order should be rebuilt, without the removed ones."""
         return len(self.keys) + len(self.added) > self._most
 
     def update(self, items: Mapping[Hashable, Item]) -> None:
@@ -125,14 +126,16 @@ class KeyIndex:
         return len(self._queue)
 
     def fill(self, held: Mapping[Hashable, Item]) -> None:
-        """Sort the keys in `held`, a copy of the map that was made after this index was registered (rule 2)."""
+        """Sort the keys in `held`, a copy of the map that was made after this index was registered, so that no change
+        is missed."""
         self._texts = _sorted_list(key for key in held if type(key) is str)
         if len(self._texts) < len(held):
             self._others = _sorted_list(item.key for key, item in held.items() if type(key) is not str)
         self.filled = True
 
     def advance(self, held: Mapping[Hashable, Item], most: int) -> None:
-        """Sort up to `most` more keys of the map `held` into the index, without waiting for a reader (rule 3)."""
+        """Sort up to `most` more keys of the map `held` into the index, without waiting for a reader. If the index is
+        already filled, apply up to `most` queued changes instead."""
         if self._unsorted:
             for key in self._unsorted[-most:]:
                 if (item := held.get(key)) is not None:  # otherwise it has been removed since
@@ -223,7 +226,8 @@ class KeyIndex:
         """Update the index with all queued changes, or with up to `most` of them, and then call `read`."""
         acquired: list[bool] = []
         try:
-            # One call into C, so that no exception of a signal handler comes between acquiring and noting it.
+            # One call into C, so that no exception of a signal handler can come between acquiring the lock and
+            # recording that.
             acquired.extend(map(self._reading.acquire, [True], [timeout]))
             if acquired != [True] or not self.filled:
                 return None
@@ -238,10 +242,11 @@ class KeyIndex:
             for _ in range(count):
                 self._update(*self._queue.popleft())
         except BaseException:
-            self.filled = False  # rule 5
+            self.filled = False  # a change may be half done, so the index must be rebuilt
             raise
 
     def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
+        """Add a key to the index, or remove it unless it is `present`."""
         keys: SortedList[Any] = self._texts if type(key) is str else self._others
         sorted_as = key if type(key) is str else encoded
         count_before = len(keys)

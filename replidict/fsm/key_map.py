@@ -51,7 +51,8 @@ from replidict.runtime.long_work import free, paced
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
 FOUND_AT_ONCE = 20_000
-"""The most keys under a prefix that are found without a scan, which takes longer but lets the node send heartbeats."""
+"""Up to this many keys under a prefix are looked up in `KeyRuns`. More are found by a scan of the map, which takes
+longer, but lets the node send heartbeats meanwhile."""
 
 
 class FrozenView(Mapping[Hashable, "Item"]):
@@ -65,17 +66,17 @@ class FrozenView(Mapping[Hashable, "Item"]):
         self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since the view began
         self._moved = False  # whether a key was added or removed since the view began
 
-    def keep(self, where: Hashable, present: Item | None, stays: bool) -> None:
+    def keep(self, key: Hashable, present: Item | None, stays: bool) -> None:
         """Save the current item of a key that is about to change. `stays` is True if the key only gets a new value, and
         False if it is added, removed or moved."""
-        self._before.setdefault(where, present)
+        self._before.setdefault(key, present)
         if not stays:
             self._moved = True
 
     def hide(self, keys: Iterable[Hashable]) -> None:
         """Exclude these keys from this `FrozenView`. Call this before the first read."""
-        for where in keys:
-            self.keep(where, None, False)
+        for key in keys:
+            self.keep(key, None, False)
             self._count -= 1
 
     def changed_keys(self) -> list[Hashable]:
@@ -83,15 +84,16 @@ class FrozenView(Mapping[Hashable, "Item"]):
         return list(self._before)
 
     def is_of(self, items: dict[Hashable, Item]) -> bool:
-        """Whether this is a view of that map. `clear` and snapshots replace the map without telling its views."""
+        """Whether this is a view of the map `items`. `clear` and snapshots replace the map without notifying its
+        views."""
         return items is self._items
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
-        where = key if type(key) is str else canonical_key_of(key)
+        canonical = key if type(key) is str else canonical_key_of(key)
         # Read `_items` before `_before`: when a key changes, its old item is saved in `_before` first.
-        item = self._items.get(where)
-        return self._before.get(where, item)
+        item = self._items.get(canonical)
+        return self._before.get(canonical, item)
 
     @override
     def __getitem__(self, key: Hashable) -> Item:
@@ -117,59 +119,76 @@ class FrozenView(Mapping[Hashable, "Item"]):
 
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
         """Return all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
-        found = chain.from_iterable(self._parts(backwards))
-        return found if self._plain else ((key_at(where, item.key), item) for where, item in found)
+        found = chain.from_iterable(self._chunks(backwards))
+        return found if self._plain else ((key_at(key, item.key), item) for key, item in found)
 
-    def _parts(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
+    def _chunks(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
         """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
         each remaining key is looked up."""
-        last = -1
+        last_position = -1
         before = self._before
         pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
         while True:
             try:
-                part = [*islice(pairs, PART)]
+                chunk = [*islice(pairs, PART)]
             except RuntimeError:  # "dictionary changed size"
                 reraise_signal()
                 break
             if self._moved:  # check after reading: the flag is set before anything moves
                 break
-            if not part:
+            if not chunk:
                 return
-            last = part[-1][1].position
-            yield [(where, before.get(where, item)) for where, item in part] if before else part  # type: ignore[misc]
-            if len(part) == PART:
+            _, last_item = chunk[-1]
+            last_position = last_item.position
+            if before:  # some values have changed, so use their old items
+                yield [(key, before.get(key, item)) for key, item in chunk]  # type: ignore[misc]
+            else:
+                yield chunk
+            if len(chunk) == PART:
                 yield_gil()
+        yield self._pairs_after(last_position, backwards)
+
+    def _pairs_after(self, last_position: int, backwards: bool) -> Iterable[tuple[Hashable, Item]]:
+        """Return the pairs that follow the one at `last_position`, or all pairs if that is -1. Unlike iterating over
+        the map, this works while keys are being added and removed."""
         keys = list(self._items)
         gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
-        for where, item in list(before.items()):
-            present = self._items.get(where)
+        for key, item in list(self._before.items()):
+            present = self._items.get(key)
             if item is not None and (present is None or present.position != item.position):
-                gone[where] = item
-        left = chain.from_iterable(self._look_up(keys, gone, backwards))
-        lost = sorted(gone.items(), key=lambda pair: pair[1].position, reverse=backwards)
-        together = heapq.merge(left, lost, key=lambda pair: pair[1].position, reverse=backwards) if lost else left
-        yield (
-            pair for pair in together if last < 0 or (pair[1].position < last if backwards else pair[1].position > last)
-        )
+                gone[key] = item
+
+        pairs: Iterable[tuple[Hashable, Item]] = chain.from_iterable(self._look_up(keys, gone, backwards))
+        if gone:
+            gone_pairs = sorted(gone.items(), key=_position_of, reverse=backwards)
+            pairs = heapq.merge(pairs, gone_pairs, key=_position_of, reverse=backwards)
+        if last_position < 0:
+            return pairs
+        if backwards:
+            return (pair for pair in pairs if pair[1].position < last_position)
+        return (pair for pair in pairs if pair[1].position > last_position)
 
     def _look_up(
         self, keys: list[Hashable], gone: dict[Hashable, Item], backwards: bool
     ) -> Iterator[list[tuple[Hashable, Item]]]:
         """Look up all keys in `keys` except those in `gone`. Yields the keys with their items, in chunks."""
         if not backwards:
-            keys.reverse()
+            keys.reverse()  # the keys are taken from the end of the list, which is fastest
         try:
             while keys:
-                part = keys[: -PART - 1 : -1]
+                chunk = keys[: -PART - 1 : -1]
                 del keys[-PART:]
-                present = [*map(self._items.get, part)]  # read these first, as in `find`
-                found = zip(part, map(self._before.get, part, present), strict=True)
-                yield [(where, item) for where, item in found if item is not None and where not in gone]
+                present = [*map(self._items.get, chunk)]  # read `_items` before `_before`, as in `find`
+                found = zip(chunk, map(self._before.get, chunk, present), strict=True)
+                yield [(key, item) for key, item in found if item is not None and key not in gone]
                 yield_gil()
         finally:
             while keys:  # in steps, because freeing all keys at once takes a long time
                 del keys[-PART:]
+
+
+def _position_of(pair: tuple[Hashable, Item]) -> int:
+    return pair[1].position
 
 
 class _HasPairs(Protocol):
@@ -201,7 +220,7 @@ class FrozenViews(dict[int, "weakref.ref[FrozenView]"]):
         self[id(view)] = weakref.ref(view)
         return view
 
-    def keep(self, where: Hashable, present: Item | None, following: Item | None) -> None:
+    def keep(self, key: Hashable, present: Item | None, following: Item | None) -> None:
         """Make each `FrozenView` save the current item of a key that is about to change."""
         self.unchanged = None
         stays = present is not None and following is not None and present.position == following.position
@@ -209,7 +228,7 @@ class FrozenViews(dict[int, "weakref.ref[FrozenView]"]):
             if (view := reference()) is None:
                 self.pop(number, None)
             else:
-                view.keep(where, present, stays)
+                view.keep(key, present, stays)
 
 
 def _delegate(name: str) -> Any:
@@ -233,7 +252,7 @@ class StandIn(dict[Any, Any]):
 
 
 class Noting(StandIn):
-    """A placeholder for an available map, which passes each key that is looked up to `note`."""
+    """A wrapper around the map that calls `note` with each key that is looked up."""
 
     def __init__(self, find: Callable[[], dict[Any, Any]], note: Callable[[Hashable], object]) -> None:
         super().__init__(find)
@@ -310,7 +329,7 @@ class Hiding(Overlay):
 
 
 class _Under(Mapping[Hashable, None]):
-    """Like `dict.fromkeys(keys)`, where `keys` are all keys with `prefix`. A real dict would be slow to build."""
+    """Like `dict.fromkeys(keys)`, for all the `keys` that have `prefix`. A real dict would be slow to build."""
 
     def __init__(self, prefix: str, keys: list[Hashable]) -> None:
         self._prefix = prefix
@@ -338,6 +357,7 @@ TRIES = 50
 
 
 def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
+    """Call the functions in order from a single C call, and return their results."""
     return tuple(map(call, functions))
 
 
@@ -354,16 +374,17 @@ def items_of(
     items: dict[Hashable, Item] = {}
     for columns in parts:
         keys = _keys_in(columns)
-        shared: dict[int, int] = {}  # keys that were written together share one int, as they did then
+        shared: dict[int, int] = {}  # items with the same revision share one int object, to save memory
         revisions = map(shared.setdefault, columns.revisions, columns.revisions)
         made = map(make_item, compact_keys(keys, columns.keys), columns.values, revisions, columns.positions)
         if not known:
             items.update(zip(keys, made, strict=True))
             continue
         for key, item in zip(keys, made, strict=True):
-            if (same := known.get(key)) is not None and same == item:
-                item = same
-                key = same.share_key(key)
+            old = known.get(key)
+            if old is not None and old == item:
+                item = old
+                key = old.share_key(key)
             items[key] = item
     return items
 
@@ -407,6 +428,7 @@ class KeyMap:
         self.key_runs = KeyRuns(self.items)
         self.revision = 0
         self.settled = 0
+        """The last revision whose changes are complete, or -1 while the whole map is being replaced."""
         self.applied_index = 0
         self.coordination = CoordinationState(self.remove_all)
         self._digest = StateDigest()
@@ -419,7 +441,7 @@ class KeyMap:
         self._views = FrozenViews()
         self._evicted: dict[Hashable, Item] = {}  # keys that leave `items` when the current operation becomes visible
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
-        self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
+        self._progress = partial(attrgetter("revision", "_moves", "readable"), self)  # reveals changes (see `_copy`)
 
     # -- reading, for any thread ------------------------------------------------------------------------------------
 
@@ -434,7 +456,7 @@ class KeyMap:
         return self.readable.get(key if type(key) is str else canonical_key_of(key))
 
     def peek(self, key: Hashable) -> Item | None:
-        """Like `find`, but past any stand-in, and without regard to a change that is in progress."""
+        """Like `find`, but read `items` directly: ignore any `StandIn`, and any change that is in progress."""
         return self.items.get(key if type(key) is str else canonical_key_of(key))
 
     def copy(self) -> Mapping[Hashable, Item]:
@@ -466,7 +488,8 @@ class KeyMap:
                 return None
             shown = self.readable
             readable = shown.find() if isinstance(shown, StandIn) else shown
-            if (readable is items or type(readable) is Hiding) and self.revision == settled:
+            has_no_overlay = readable is items or type(readable) is Hiding
+            if has_no_overlay and self.revision == settled:  # no change is in progress
                 view = views.begin(items, self.plain, settled)
                 if hide and isinstance(readable, Hiding):
                     view.hide(readable.hidden)
@@ -490,7 +513,9 @@ class KeyMap:
         except RuntimeError:  # "dictionary changed size", because another thread ran
             reraise_signal()
             return None
-        if before[-1] is not readable or not all(map(is_, before, after)):
+        _, _, readable_before = before
+        is_unchanged = readable_before is readable and all(map(is_, before, after))
+        if not is_unchanged:
             return None
         return by_actual_keys(copied, self.plain)
 
@@ -500,7 +525,7 @@ class KeyMap:
         return item is not None and 0 < self.coordination.leases.wall_deadline(item.position) <= now_ms
 
     def count(self) -> int:
-        """The number of keys."""
+        """Return the number of keys that readers see. If a change overlaps with counting, count again."""
         while True:
             moves = self._moves
             readable = self.readable
@@ -522,6 +547,7 @@ class KeyMap:
     # -- changing ---------------------------------------------------------------------------------------------------
 
     def _load_keys(self, items: dict[Hashable, Item], revision: int, next_position: int) -> None:
+        """Replace all items, and set the revision and the next position."""
         self.plain = tuple not in map(type, items)
         self.settled = -1
         self._replace_items(items)
@@ -531,19 +557,19 @@ class KeyMap:
 
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
         """Replace the map with another one. Each `FrozenView` keeps the old map, which does not change any more."""
-        shown = self.readable is self.items
+        is_readable = self.readable is self.items
         # Readers may still use the old map, so it can't be emptied. This list keeps its items from being freed at once.
         old = [*self.items.values()]
         self._views = FrozenViews()
         self.items = items
-        if shown:
+        if is_readable:
             self.readable = items
         self.key_runs = KeyRuns(items)
         self.key_index = None
         free(old)
 
     def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
-        """Make changes that another map has made, as one change that leads to this revision."""
+        """For a partial copy: repeat changes that the node's map has made, as one change with this revision."""
         self.revision = revision
         if changed:
             self.show(changed, in_place=False)
@@ -560,58 +586,60 @@ class KeyMap:
         self._events = []
         return parts
 
-    def store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
-        """Store a value under one key, and return the revision."""
-        if type(key) is tuple:
+    def store(self, key: Hashable, encoded: bytes, value: bytes, keep_expiry: bool = False) -> int:
+        """Store a value under one key, and return the revision. `key` is the canonical form of the `encoded` key."""
+        if type(key) is tuple:  # the canonical form of any key but a str or None
             self.plain = False
         self.revision += 1
         present = self.items.get(key)
-        item = self.make_item(present, key, encoded, value, keeps)
-        if self._evicted:
+        item = self.make_item(present, key, encoded, value, keep_expiry)
+        if self._evicted:  # readers must see the new value and the evictions at once
             self.show({key: item}, in_place=True)
             return self.revision
         if self._views:
             self._views.keep(key, present, item)
         self.items[key] = item
         if present is None and self.key_index is not None:
-            self._note([(key, encoded, True)])
+            self._update_index([(key, encoded, True)])
         return self.revision
 
     def store_all(self, pairs: list[tuple[bytes, bytes]]) -> int:
         """Store many pairs as one change, and return the revision."""
-        found = canonical_keys([key for key, _ in pairs])
+        keys = canonical_keys([key for key, _ in pairs])
         self.revision += 1
-        self.show(self.make_items(found, pairs, repeat(self.revision)), in_place=True)
+        self.show(self.make_items(keys, pairs, repeat(self.revision)), in_place=True)
         return self.revision
 
-    def _note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> None:
+    def _update_index(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> None:
         """Notify the index of keys that were added or removed (see `KeyIndex.note`)."""
         if self.key_index is not None and not self.key_index.note(changes):
             self.key_index = None
 
-    def make_item(self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
+    def make_item(
+        self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keep_expiry: bool = False
+    ) -> Item:
         """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
-        `keeps`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
+        `keep_expiry`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
         if self.quotas:
             self.quotas.before_change(key, present)
         if present is None:
             stored = compact_key(key, encoded)
             position = self.next_position
             previous = None
-            written = 0
+            previous_revision = 0
             self.next_position = position + 1
             self.item_bytes += self.weights.key(stored) + len(value)
         else:
             stored = present.stored_key
             position = present.position
             previous = present.value
-            written = present.revision
+            previous_revision = present.revision
             self.item_bytes += len(value) - len(previous)
-            if not keeps and self.coordination.leases.expiring:
+            if not keep_expiry and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
             if self.coordination.queues.held and value != previous:
                 self.coordination.queues.overwritten(position)
-        change = KeyChange(position, stored, value, self.revision, previous, "set", written)
+        change = KeyChange(position, stored, value, self.revision, previous, "set", previous_revision)
         self._changes.rows.append(change)
         self._events.append(change)
         return Item(stored, value, self.revision, position)
@@ -619,43 +647,44 @@ class KeyMap:
     def make_items(
         self, keys: list[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
     ) -> dict[Hashable, Item | None]:
-        """Make the items for many keys, like `make_item` but with fewer function calls."""
-        made: dict[Hashable, Item | None] = {}
+        """Make the items for many keys, like `make_item` but with fewer function calls. For each canonical key in
+        `keys`, `pairs` has the encoded key and the value."""
+        new_items: dict[Hashable, Item | None] = {}
         items = self.items
-        position = self.next_position
+        next_position = self.next_position
         expiring = self.coordination.leases.expiring
         detach = self.coordination.leases.detach
-        held = self.coordination.queues.held
+        held_jobs = self.coordination.queues.held
         changes = []
-        added = 0
+        added_bytes = 0
         if self.quotas:
             self.quotas.before_changes(keys, items)
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
-            present = made.get(key) or items.get(key)
+            present = new_items.get(key) or items.get(key)  # a key may occur twice
             if present is None:
                 stored = compact_key(key, encoded)
-                at = position
+                position = next_position
                 previous = None
-                written = 0
-                position += 1
-                added += self.weights.key(stored) + len(value)
+                previous_revision = 0
+                next_position += 1
+                added_bytes += self.weights.key(stored) + len(value)
             else:
                 stored = present.stored_key
-                at = present.position
+                position = present.position
                 previous = present.value
-                written = present.revision
-                added += len(value) - len(previous)
+                previous_revision = present.revision
+                added_bytes += len(value) - len(previous)
                 if expiring:
-                    detach(at)
-                if held and value != previous:
-                    self.coordination.queues.overwritten(at)
-            made[key] = Item(stored, value, revision, at)
-            changes.append(KeyChange(at, stored, value, revision, previous, "set", written))
+                    detach(position)
+                if held_jobs and value != previous:
+                    self.coordination.queues.overwritten(position)
+            new_items[key] = Item(stored, value, revision, position)
+            changes.append(KeyChange(position, stored, value, revision, previous, "set", previous_revision))
         self._changes.rows += changes
         self._events += changes
-        self.next_position = position
-        self.item_bytes += added
-        return made
+        self.next_position = next_position
+        self.item_bytes += added_bytes
+        return new_items
 
     def remove(self, key: Hashable) -> Item | None:
         """Remove one key, and return its item, or None if the key is absent."""
@@ -666,7 +695,7 @@ class KeyMap:
                 self._views.keep(key, item, None)
             del self.items[key]
             if self.key_index is not None:
-                self._note([(key, item.key, False)])
+                self._update_index([(key, item.key, False)])
             self.note_removal(item)
         return item
 
@@ -688,10 +717,10 @@ class KeyMap:
         self.revision += 1
         if len(pending) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
-        at_rest = self._overlay(pending)
+        final_map = self._overlay(pending)
         removed = [*map(self.items.pop, paced(pending))]
-        self._note((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
-        self.readable = at_rest
+        self._update_index((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
+        self.readable = final_map
         self.item_bytes -= self.weights.weigh(removed)
         if self.quotas:
             for item in paced(removed):
@@ -699,16 +728,18 @@ class KeyMap:
         return removed
 
     def evict(self, victims: dict[Hashable, Item], size: int) -> None:
-        """Record that the current revision evicts keys. They stay in the map until its other changes become visible, or
-        until `show_evictions`. The caller has subtracted them from their quota. `size` includes their ttls, and none of
-        them is a job."""
+        """Record that the current revision evicts the `victims`, none of which is a job.
+
+        They stay in the map until the revision's other changes become visible, or until `show_evictions`. The caller
+        has already subtracted them from their quota. `size` is their total size, including their ttls.
+        """
         leases = self.coordination.leases
         self.item_bytes -= size
         self._evicted |= victims
         for item in paced(victims.values()):
             if item.position in leases.expiring:
                 leases.detach(item.position)
-                self.item_bytes += self.weights.expiry  # `item_bytes` has no ttls
+                self.item_bytes += self.weights.expiry  # `size` included the ttl, but `item_bytes` doesn't
             change = KeyChange(item.position, item.stored_key, None, self.revision, item.value, "expire", item.revision)
             self._changes.rows.append(change)
             self._events.append(change)
@@ -741,11 +772,12 @@ class KeyMap:
         """Like `keys_under`, but return None if that would take a scan. Not for the map of a partial copy."""
         keys = KeyRange(prefix)
         self.key_runs.advance(self.next_position)
-        few = self.key_runs.within(keys, min(len(self.items) // INDEX_COST, FOUND_AT_ONCE), self.next_position)
-        if few is None:
+        most = min(len(self.items) // INDEX_COST, FOUND_AT_ONCE)
+        items = self.key_runs.within(keys, most, self.next_position)
+        if items is None:
             return None
-        few.sort(key=attrgetter("position"))
-        return keys.among(map(key_in, few))
+        items.sort(key=attrgetter("position"))
+        return keys.among(map(key_in, items))
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
@@ -767,8 +799,8 @@ class KeyMap:
         self._events = []
 
     def advance_index(self) -> None:
-        """Bring the index a step closer to being usable by `few_in`. A step costs about as much as a scan of all keys,
-        or less. A small map needs no index."""
+        """Build another part of the sorted index that `few_in` needs. One call costs at most about as much as a scan of
+        all keys. A small map needs no index."""
         if len(self.items) > INDEX_COST**2:
             index = self.key_index
             if index is None:
@@ -788,29 +820,39 @@ class KeyMap:
         return sorted(found, key=lambda key: self.items[key].position)
 
     def show(self, pending: dict[Hashable, Item | None], *, in_place: bool) -> None:
-        """Let readers see all these changes at once, and move them to `items`. `in_place` means that none of them
-        removes a key. Evicted keys disappear at the same moment."""
+        """Let readers see all these changes at once, and move them to `items`. Evicted keys disappear at that moment.
+
+        `pending` has the new item of each key, or None to remove the key. `in_place` promises that no key is removed.
+        """
         self.plain = self.plain and tuple not in map(type, pending)
         if self._evicted:
-            at_rest = self._overlay(dict.fromkeys(self._evicted) | pending)
-            for key in paced(self._evicted):
-                del self.items[key]
-            if self.key_index is not None:
-                self._note((key, item.key, False) for key, item in paced(self._evicted.items()))
-            self._evicted = {}
+            final_map = self._overlay(dict.fromkeys(self._evicted) | pending)
+            self._remove_evicted()
         else:
-            at_rest = self._overlay(pending)
+            final_map = self._overlay(pending)
         if in_place and self.key_index is None:
             self.items.update(pending)  # type: ignore[arg-type]  # no value is None
-            self.readable = at_rest
-            return
+        else:
+            self._move_to_items(pending)
+        self.readable = final_map
+
+    def _remove_evicted(self) -> None:
+        for key in paced(self._evicted):
+            del self.items[key]
+        if self.key_index is not None:
+            self._update_index((key, item.key, False) for key, item in paced(self._evicted.items()))
+        self._evicted = {}
+
+    def _move_to_items(self, pending: dict[Hashable, Item | None]) -> None:
+        """Store or remove each key, and notify the index unless the key only gets a new value."""
         for key, item in paced(pending.items()):
             present = self.items.get(key)
             _put_in(self.items, key, item)
-            changed = item or present
-            if changed is not None and (item is None or present is None or item.position != present.position):
-                self._note([(key, changed.key, item is not None)])
-        self.readable = at_rest
+            if item is None:
+                if present is not None:
+                    self._update_index([(key, present.key, False)])
+            elif present is None or item.position != present.position:
+                self._update_index([(key, item.key, True)])
 
     def _overlay(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
@@ -818,11 +860,11 @@ class KeyMap:
         if self._views:
             for key, item in paced(pending.items()):
                 self._views.keep(key, self.items.get(key), item)
-        at_rest = self.items if type(self.readable) is Hiding else self.readable  # a withheld map stays withheld
-        if at_rest is self.items or type(at_rest) is Noting:
-            self.readable = Overlay(at_rest, pending)
+        final_map = self.items if type(self.readable) is Hiding else self.readable  # a withheld map stays withheld
+        if final_map is self.items or type(final_map) is Noting:
+            self.readable = Overlay(final_map, pending)
             self._moves += 1
-        return at_rest
+        return final_map
 
 
 def _put_in(items: dict[Hashable, Item], key: Hashable, item: Item | None) -> None:

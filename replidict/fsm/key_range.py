@@ -1,4 +1,4 @@
-"""`KeyRange`: the str keys that a prefix or a page of a scan covers."""
+"""`KeyRange`: a range of str keys, such as all keys with a prefix, or one page of a scan."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def prefix_end(prefix: str) -> str | None:
 
 
 class ByPrefix(dict[str, Value]):
-    """A dict that finds the prefixes of a key, however many others it has. Only `add` may add a prefix."""
+    """A dict keyed by prefixes, which quickly finds those that a key begins with. Add prefixes only with `add`."""
 
     _lengths = frozenset[int]()
 

@@ -1,7 +1,8 @@
 """`KeyRuns` finds the few keys under a prefix in a large map, without a scan.
 
-A `KeyIndex` could do the same, but it costs twenty times as much for each new key, so it is built only on demand. Every
-node can afford to keep its keys in sorted runs, and is then ready to clear a prefix, or to send it to a partial copy.
+It keeps the keys in *runs*: sorted tuples of a few thousand keys each. That is cheap enough for every node, which needs
+it to clear a prefix or to send one to a partial copy. A `KeyIndex` could do the same, but it costs twenty times as much
+for each new key, so it is built only on demand.
 
 Rules:
 
@@ -39,7 +40,7 @@ class KeyRuns:
 
     def advance(self, next_position: int) -> bool:
         """Sort another run, if there are enough new keys. Returns whether there may be more to do."""
-        if self._taken > 2 * len(self._items):  # rule 3
+        if self._taken > 2 * len(self._items):  # most keys in the runs are stale, so start over
             self._runs = []
             self._unsorted = []
             self._taken = 0
@@ -48,7 +49,7 @@ class KeyRuns:
             if self._count_new(next_position) < RUN:
                 return False
             self._unsorted = [*self._new_keys(next_position)]
-            self._taken = self._taken + len(self._unsorted)
+            self._taken += len(self._unsorted)
             self._position = next_position
         self._runs.append(tuple(sorted([key for key in self._unsorted[-RUN:] if type(key) is str])))
         del self._unsorted[-RUN:]
@@ -64,7 +65,9 @@ class KeyRuns:
         for run in self._runs:
             if len(found) > most:
                 break
-            found += run[bisect_left(run, first) : None if behind is None else bisect_left(run, behind)]
+            start = bisect_left(run, first)
+            stop = None if behind is None else bisect_left(run, behind)
+            found += run[start:stop]
         if len(found) > most:
             return None
         return [item for item in map(self._items.get, dict.fromkeys(found)) if item is not None]

@@ -78,9 +78,9 @@ class LoadedDeadlines:
     def take_from(
         self, rows: Iterable[tuple[str, bytes]], items: Mapping[Hashable, Item], known: Mapping[int, ExpiringKey]
     ) -> Iterator[tuple[str, bytes]]:
-        """Read the deadlines among the named rows of a dict with these `items`, and yield the other rows. Records that
-        are equal to those in `known` are shared."""
-        keys: dict[int, Hashable] = {}
+        """Make a record of each row that holds a key's deadline, and yield all other rows. `items` is the dict to which
+        the rows belong. To save memory, an equal record in `known` is reused."""
+        keys: dict[int, Hashable] = {}  # by position; built only if there is any deadline
         for name, data in rows:
             if not name.startswith(DEADLINE_ROW):
                 yield name, data
@@ -89,15 +89,17 @@ class LoadedDeadlines:
             position = int(name.removeprefix(DEADLINE_ROW))
             row = _decode_deadline(data)
             at = NEVER if row.deadline is None else row.deadline
-            key = None
-            records = self.orphans
+            lease_id = NO_LEASE if row.lease is None else row.lease
             if position in keys:
                 key = keys[position]
                 records = self.expiring
-                position = items[key].position  # the same number, in an int that exists already
-            record = ExpiringKey(at, position, key, NO_LEASE if row.lease is None else row.lease, row.wall_ms)
-            same = known.get(position)
-            records[position] = same if same is not None and same == record else record
+                position = items[key].position  # share the item's int object, to save memory
+            else:  # the key was cleared
+                key = None
+                records = self.orphans
+            record = ExpiringKey(at, position, key, lease_id, row.wall_ms)
+            old = known.get(position)
+            records[position] = old if old is not None and old == record else record
 
 
 class LeaseTable:
@@ -106,7 +108,7 @@ class LeaseTable:
     def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
         """Whenever the row of a lease changes, its name is added to `dirty`."""
         self.open: dict[int, LeaseRecord] = {}
-        """The leases that have not been removed yet. This includes those that are overdue (rule 3)."""
+        """The leases that have not been removed yet. This includes those whose deadline has passed."""
         self.expiring = clock.keys.entries
         self.orphans: dict[int, ExpiringKey] = {}
         """The records of cleared keys whose rows have not been deleted yet."""
@@ -266,12 +268,11 @@ class LeaseTable:
 
     def changed_deadlines(self) -> dict[str, bytes | None]:
         """Return the rows of the `replaced` records by name, with None for each removed row."""
-        return {
-            f"{DEADLINE_ROW}{position}": None
-            if (record := self.record_at(position)) is None
-            else encode_deadline(record)
-            for position in paced(self.replaced)
-        }
+        rows = {}
+        for position in paced(self.replaced):
+            record = self.record_at(position)
+            rows[f"{DEADLINE_ROW}{position}"] = None if record is None else encode_deadline(record)
+        return rows
 
     def load(self, leases: Iterable[tuple[int, bytes]], deadlines: LoadedDeadlines) -> None:
         """Load the leases from their rows, and take ownership of the `deadlines`."""

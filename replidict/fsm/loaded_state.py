@@ -44,7 +44,7 @@ class LoadedState:
         """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
         rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded.
 
-        What has not changed since the state that this one `replaces` is shared with it, and so is in memory only once.
+        `replaces` is the running state that this one will replace. Unchanged items are shared with it, to save memory.
         Without `has_digest`, nothing is hashed, and the digest of this state and of all later ones is empty.
         """
         self.index = index
@@ -52,11 +52,13 @@ class LoadedState:
         self.next_position = next_position
         self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
         self.hashes = StateDigest(self.sessions) if has_digest else NoDigest()
-        self.items = items_of(self.hashes.add_keys(in_columns(rows)), make_item, replaces.items if replaces else {})
+        hashed_columns = self.hashes.add_keys(in_columns(rows))
+        self.items = items_of(hashed_columns, make_item, replaces.items if replaces else {})
         deadlines = LoadedDeadlines()
         self.deadlines = deadlines
-        known = replaces.coordination.leases.expiring if replaces else {}
-        self.other_rows = dict(deadlines.take_from(self.hashes.add_system_rows(system_rows), self.items, known))
+        known_deadlines = replaces.coordination.leases.expiring if replaces else {}
+        hashed_rows = self.hashes.add_system_rows(system_rows)
+        self.other_rows = dict(deadlines.take_from(hashed_rows, self.items, known_deadlines))
         self.system_row_count = len(self.other_rows) + len(deadlines.expiring) + len(deadlines.orphans)
         self.level = level_in(self.other_rows)
         self.item_bytes = weights_at(self.level).weigh(self.items.values())

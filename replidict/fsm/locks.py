@@ -164,14 +164,15 @@ class LockTable:
         return lock
 
     def _settle(self, name: str, lock: LockRecord) -> None:
+        """Grant the lock to all waiting requests that can have it now, and forget the lock if nobody holds it."""
         while (ticket := lock.next()) is not None:
             self.token += 1
             self._dirty.add("token")
             ticket.token = self.token
             ticket.since = self._clock.now
             lock.holders[ticket.request] = ticket
-            self.holders = self.holders + 1
-            self.waiters = self.waiters - 1
+            self.holders += 1
+            self.waiters -= 1
             self._requests.append(ticket.request)
         if not lock.holders:
             del self.by_name[name]
@@ -192,10 +193,11 @@ class LockTable:
         self.token = token
         for name, data in rows:
             row = msgspec.msgpack.decode(data, type=_LockRow)
-            holders, queue = ({ticket.request: ticket for ticket in each} for each in (row.holders, row.queue))
+            holders = {ticket.request: ticket for ticket in row.holders}
+            queue = {ticket.request: ticket for ticket in row.queue}
             self._add(name, LockRecord(row.permits, holders, queue))
-            self.holders = self.holders + len(holders)
-            self.waiters = self.waiters + len(queue)
+            self.holders += len(holders)
+            self.waiters += len(queue)
             for ticket in (*row.holders, *row.queue):
                 self._of_lease.setdefault(ticket.lease, {})[ticket.request] = name
 

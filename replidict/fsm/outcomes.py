@@ -91,7 +91,7 @@ def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Resu
 
 
 StoredKey: TypeAlias = str | bytes
-"""An encoded key or, to save its memory, the very str that the map has as its key (see `compact_key`)."""
+"""An encoded key or, to save memory, the same str object that is the key in the map (see `compact_key`)."""
 
 encode_text: Callable[[str], bytes] = msgspec.msgpack.Encoder().encode
 
@@ -128,7 +128,8 @@ class WithKey(msgspec.Struct, frozen=True, gc=False):
         return encode_text(key) if isinstance(key, str) else key
 
     def share_key(self, key: Hashable) -> Hashable:
-        """Given the canonical key, return an equal one that takes no further memory, if there is one."""
+        """Return the stored str in place of the equal canonical `key`, so that only one of them stays in memory. If the
+        key is stored as bytes, return `key`."""
         return self.stored_key if type(self.stored_key) is str else key
 
 
@@ -169,7 +170,8 @@ def in_columns(rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[Column
         size = 0
         for row in islice(rows, COLUMN_ROWS):
             part.append(row)
-            if (size := size + len(row[2])) >= COLUMN_BYTES:
+            size += len(row[2])  # the value
+            if size >= COLUMN_BYTES:
                 break
         if not part:
             return

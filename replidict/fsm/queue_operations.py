@@ -1,4 +1,4 @@
-"""Applies the operations on streams and queues that store or remove keys. `queues` describes the rules."""
+"""Applies those operations on streams and queues that store or remove keys. The module `queues` has the rules."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
 
 
 def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
-    """Add new keys to the streams and queues that they belong to."""
+    """If any of these changes stores a new key that is named like an entry, add it to its stream or queue."""
     for row in paced(rows):
         if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
             key = canonical_key(row.key)
@@ -60,30 +60,37 @@ def next_entry(keys: KeyMap, prefix: str, series: Series, pending: Container[Has
 
 
 def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
-    """Apply `Append`."""
+    """Apply `Append`: store the new entry, and remove the oldest ones if the stream has more than `keep`."""
     series = keys.coordination.queues.begin(op.prefix, jobs=False)
     number, key = next_entry(keys, op.prefix, series)
-    series, beyond = series.with_last(number, op.keep)
-    old = [each for n in beyond if (each := key_of(op.prefix, n)) in keys.items]
-    if len(old) > keys.coordination.limit:  # `keep` has been lowered
-        keys.clear_keys(dict.fromkeys(old), op.prefix)
-        old = []
-    if old:
+    series, surplus = series.with_last(number, op.keep)
+    old_keys = _existing_keys(keys, op.prefix, surplus)
+    if len(old_keys) > keys.coordination.limit:  # `keep` has been lowered
+        keys.clear_keys(dict.fromkeys(old_keys), op.prefix)
+        old_keys = []
+    if old_keys:  # readers must see the removals and the new entry as one change
         keys.revision += 1
-        for each in old:
-            keys.note_removal(keys.items[each])
+        for old_key in old_keys:
+            keys.note_removal(keys.items[old_key])
         item = keys.make_item(None, key, encode_key(key), op.value)
-        keys.show({**dict.fromkeys(old), key: item}, in_place=False)
+        keys.show({**dict.fromkeys(old_keys), key: item}, in_place=False)
     else:
         keys.store(key, encode_key(key), op.value)
     _note_entry(keys, op.prefix, series, keys.items[key])
     return number
 
 
+def _existing_keys(keys: KeyMap, prefix: str, numbers: list[int]) -> list[str]:
+    """Return the keys of the entries with these numbers, as far as they exist."""
+    return [key for number in numbers if (key := key_of(prefix, number)) in keys.items]
+
+
 def _note_entry(keys: KeyMap, prefix: str, series: Series, item: Item) -> None:
     """Record the series of a stream to which `item` was appended."""
     queues = keys.coordination.queues
-    queues.note(prefix, series._replace(since=item.position) if queues.has_level_4 and not series.since else series)
+    if queues.has_level_4 and not series.since:
+        series = series._replace(since=item.position)
+    queues.note(prefix, series)
 
 
 def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
@@ -123,8 +130,10 @@ def _position_of(keys: KeyMap, op: cmd.RetryJob | cmd.CancelJob | cmd.SetJobErro
     queues = keys.coordination.queues
     item = keys.items.get(key_of(op.prefix, op.number))
     queues.check_kind(op.prefix, jobs=True)
-    job = None if item is None else queues.jobs.get(item.position)
-    return item.position if item is not None and job is not None and job.prefix == op.prefix else None
+    if item is None:
+        return None
+    job = queues.jobs.get(item.position)
+    return item.position if job is not None and job.prefix == op.prefix else None
 
 
 def retry_job(keys: KeyMap, op: cmd.RetryJob) -> cmd.Result:
@@ -154,7 +163,8 @@ def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
     series = queues.series.get(op.prefix)
     if series is None:
         return True
-    if not 0 <= series.last - op.last <= PIECE:  # it is negative if the series has been destroyed and created again
+    newer_count = series.last - op.last  # negative if the series has been destroyed and created again
+    if not 0 <= newer_count <= PIECE:
         return False
     _remove_entries(keys, op.prefix, [*range(op.last + 1, series.last + 1)])
     if op.jobs and queues.indexes[op.prefix].total:  # a program has stored entries under unusual numbers
@@ -167,7 +177,7 @@ def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
 
 
 def _remove_entries(keys: KeyMap, prefix: str, numbers: list[int]) -> None:
-    if found := [key for number in numbers if (key := key_of(prefix, number)) in keys.items]:
+    if found := _existing_keys(keys, prefix, numbers):
         keys.remove_all(found)
 
 
@@ -200,7 +210,7 @@ def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
 def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
     """Apply writes that have passed `check_entries`, as part of the current revision."""
     queues = keys.coordination.queues
-    removals = PIECE
+    removals_left = PIECE
     for write in writes:
         if isinstance(write, cmd.ImportJob):
             _import_job(keys, write, pending)
@@ -213,12 +223,15 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
             if isinstance(op, cmd.PutJob):
                 _add_job(keys, op, series, number, item.position)
                 continue
-            # If `keep` has been lowered by more than a piece, later appends remove the rest.
-            series, beyond = series.with_last(number, op.keep, removals + 1)
-            removals -= max(len(beyond) - 1, 0)
-            for old in (key_of(op.prefix, each) for each in beyond):
-                if (present := pending.get(old, keys.items.get(old))) is not None:
-                    pending[old] = None
+            # Each append may remove one old entry, and all together `removals_left` more. If `keep` has been lowered
+            # further, later appends remove the rest.
+            series, surplus = series.with_last(number, op.keep, removals_left + 1)
+            removals_left -= max(len(surplus) - 1, 0)
+            for old_number in surplus:
+                old_key = key_of(op.prefix, old_number)
+                present = pending.get(old_key, keys.items.get(old_key))
+                if present is not None:
+                    pending[old_key] = None
                     keys.note_removal(present)
             _note_entry(keys, op.prefix, series, item)
 

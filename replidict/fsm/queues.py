@@ -62,7 +62,8 @@ ERROR_MAX = 2000
 """The maximum length of a job's error, in characters."""
 
 TRIED_MAX = 100
-"""How often a job is passed on within one attempt (rule 8). Changing this needs a new feature level."""
+"""How often a job that workers can't decode is passed on within one attempt. Changing this needs a new feature
+level."""
 
 WORKER_DIED = "the worker died, was closed, or lost contact with the cluster"
 """The error that the state machine gives to a job whose worker is gone."""
@@ -74,13 +75,13 @@ GIVEN_BACK = "the worker gave the job back on its last attempt"
 """The error that the state machine gives to a job that is given back with no attempt left."""
 
 REMOVED = "it was cancelled, or its key was removed"
-"""Why a living worker loses a job that no longer exists."""
+"""What a worker is told if its job no longer exists."""
 
 OVERWRITTEN = "another value was stored under its key"
-"""Why a living worker loses a job that was replaced."""
+"""What a worker is told if its job was replaced."""
 
 TOO_SLOW = "it took longer than its time_limit"
-"""Why a living worker loses a job that has exceeded its time limit."""
+"""What a worker is told if its job has exceeded its time limit."""
 
 REASONS_KEPT = 10_000
 """The maximum size of `QueueTable.taken_away`."""
@@ -91,7 +92,8 @@ SCHEDULES = ".schedules/"
 """What follows the prefix of a queue in the keys of its schedules' records."""
 
 JOB_BYTES = 700
-"""The further memory for a job. It includes a row and a deadline, because any job may be given back with a delay."""
+"""The memory for a job, in addition to its key and value. It includes a row and a deadline, because any job may be
+given back with a delay."""
 
 TEXT_BYTES = 200
 """The memory that Python needs for a job's unique name or error, apart from its content."""
@@ -118,7 +120,9 @@ def number_in(prefix: str, key: object) -> int | None:
     if type(key) is not str or len(key) != len(prefix) + DIGITS or not key.startswith(prefix):
         return None
     digits = key[len(prefix) :]
-    return (int(digits) or None) if digits[0] == "0" and digits.isascii() and digits.isdecimal() else None
+    if digits[0] == "0" and digits.isascii() and digits.isdecimal():
+        return int(digits) or None
+    return None
 
 
 def is_numbered(key: object) -> bool:
@@ -135,8 +139,8 @@ GAPS_AT_MOST = 100
 `keep` then ignores these entries, and applies only to those appended later."""
 
 GAPS_KEPT = 1000
-"""From level 5 on, entries that a program stores itself add at most this many gaps. `keep` then ignores those before
-the oldest gap."""
+"""From level 5 on, entries that a program stores itself add at most this many gaps. `keep` then ignores the entries
+before the oldest gap."""
 
 UNDONE_AT_MOST = 100_000
 """How many of its newest numbers a stream looks up when an old entry comes back (see `Series.revive`)."""
@@ -155,8 +159,8 @@ class Series(NamedTuple):
     """The first and last number of each range of numbers that was skipped."""
     since: int = 0
     """The position of the first job that was put into this queue, or 0. From there on, every entry is a job, whether or
-    not it has a row. For a stream, the position of the first entry that was appended at level 4 or later, which tells
-    it from a destroyed stream with the same prefix."""
+    not it has a row. For a stream, the position of the first entry that was appended at level 4 or later, which
+    distinguishes it from a destroyed stream with the same prefix."""
 
     @classmethod
     def of(cls, numbers: list[int], jobs: bool) -> Series:
@@ -181,17 +185,17 @@ class Series(NamedTuple):
             return Series(number, self.oldest, self.jobs, self.gaps, self.since), []
         oldest = self.oldest
         gaps = self.gaps
-        beyond = list[int]()
+        surplus = list[int]()
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
-        while count > keep and len(beyond) < most:
+        while count > keep and len(surplus) < most:
             if gaps and oldest == gaps[0][0]:
                 oldest = gaps[0][1] + 1
                 gaps = gaps[1:]
             else:
-                beyond.append(oldest)
-                oldest = oldest + 1
-                count = count - 1
-        return Series(number, oldest, self.jobs, gaps, self.since), beyond
+                surplus.append(oldest)
+                oldest += 1
+                count -= 1
+        return Series(number, oldest, self.jobs, gaps, self.since), surplus
 
     def reach(self, number: int) -> Series:
         """Return the series after a program has stored entry `number` directly instead of appending it.
@@ -207,16 +211,21 @@ class Series(NamedTuple):
         """
         gaps = self.gaps
         at = bisect_left(gaps, number, key=itemgetter(1))
-        if number < self.oldest:
-            changed = [(number + 1, self.oldest - 1), *gaps]
-        elif at < len(gaps) and gaps[at][0] <= number:
-            changed = [*gaps[:at], (gaps[at][0], number - 1), (number + 1, gaps[at][1]), *gaps[at + 1 :]]
+        if number < self.oldest:  # the numbers between it and the oldest entry become a gap
+            new_gaps = [(number + 1, self.oldest - 1), *gaps]
+        elif at < len(gaps) and gaps[at][0] <= number:  # it splits a gap in two
+            gap_first, gap_last = gaps[at]
+            new_gaps = [*gaps[:at], (gap_first, number - 1), (number + 1, gap_last), *gaps[at + 1 :]]
         else:
-            return self
-        lowest = max(changed[-1][1], self.last - UNDONE_AT_MOST)
+            return self  # `keep` counts this number already
+
+        # Search downwards for the newest entry that still exists. The numbers above it become a gap.
+        _, end_of_gaps = new_gaps[-1]
+        lowest = max(end_of_gaps, self.last - UNDONE_AT_MOST)
         newest = next(filter(exists, range(self.last, lowest, -1)), lowest)
-        changed.append((newest + 1, self.last))
-        return self._replace(oldest=min(number, self.oldest), gaps=tuple(gap for gap in changed if gap[0] <= gap[1]))
+        new_gaps.append((newest + 1, self.last))
+        non_empty = tuple((first, last) for first, last in new_gaps if first <= last)
+        return self._replace(oldest=min(number, self.oldest), gaps=non_empty)
 
     def with_few_gaps(self) -> Series:
         """Return the series without its oldest gap, if it has more than `GAPS_KEPT`."""
@@ -239,12 +248,12 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
     max_attempts: int = 0
     """The limit of the worker that has the job, or 0 if there is none."""
     reserved: bool = False
-    """Whether the worker has yet to start the job (rule 6)."""
+    """Whether the job is only reserved for a worker, which has yet to send `StartJob`."""
     failed: bool = False
     unique: str | None = None
     error: str | None = None
     tried: tuple[int, ...] = ()
-    """The workers that could not decode the job in this attempt (rule 8)."""
+    """The workers that could not decode the job in this attempt."""
 
     @property
     def state(self) -> JobState:
@@ -257,7 +266,8 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
         return text_bytes(self.unique) + text_bytes(self.error) if self.unique or self.error else 0
 
     def row(self) -> bytes:
-        """Return the job's row. The fields of levels 4 and 5 are left out unless one of them is used (rule 7)."""
+        """Return the job's row. Unused fields of levels 4 and 5 are left out, so that older releases compute the same
+        digest."""
         if self.tried:
             return _pack(self)
         if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
@@ -275,12 +285,12 @@ class Waiting(msgspec.Struct, array_like=True):
     lease: int
     turn: int
     limited: bool = False
-    """Whether the worker has limits (rule 6)."""
+    """Whether the worker limits the number or duration of attempts. If so, its job is at first only reserved."""
     worker: int = 0
-    """The id of the worker, or 0 if it has never passed a job on (rule 8)."""
+    """The id of the worker, or 0 if it has never passed on a job that it could not decode."""
 
     def row(self) -> bytes:
-        """Return the request's row. The fields of levels 4 and 5 are left out unless they are used (rule 7)."""
+        """Return the request's row. Unused fields of levels 4 and 5 are left out, as in `JobRecord.row`."""
         return _pack(astuple(self)[: 5 if self.worker else 4 if self.limited else 3])
 
 
@@ -361,7 +371,7 @@ class QueueTable:
         """The index of each queue."""
         self.taken_away: OrderedDict[int, str] = OrderedDict()
         """The last requests that lost their job although their lease was open, each with the reason. This is not part
-        of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
+        of the replicated state: it only lets a worker distinguish a lost job from one that it has ended itself."""
         self.has_level_4 = False
         self.has_level_5 = False
         self.has_level_6 = False
@@ -509,13 +519,17 @@ class QueueTable:
         return isinstance(found, JobRecord)
 
     def pass_on(self, op: cmd.PassJob) -> bool | None:
-        """Apply `PassJob` (rule 8). Returns what `give_back` does."""
-        if (position := self.held.get(op.request)) is not None and len((job := self.jobs[position]).tried) < TRIED_MAX:
+        """Apply `PassJob`: give the job to a waiting worker that has not tried it, or else give it back to its queue.
+        Returns what `give_back` does."""
+        position = self.held.get(op.request)
+        if position is not None:
+            job = self.jobs[position]
             tried = (*job.tried, op.worker)
-            if (request := self._untried(job.prefix, set(tried))) is not None:
+            request = self._untried(job.prefix, set(tried)) if len(tried) <= TRIED_MAX else None
+            if request is not None:
                 self._release(position, job)
                 self._set_error(job, op.error)
-                job.attempts = job.attempts - 1
+                job.attempts -= 1  # the next worker continues the same attempt
                 job.tried = tried
                 self._give_to_waiting(position, request)
                 return True
@@ -616,7 +630,7 @@ class QueueTable:
 
     @property
     def lease_error(self) -> str | None:
-        """The error of a job whose worker's lease has ended (rule 7)."""
+        """The error of a job whose worker's lease has ended. Below feature level 4, jobs store no error."""
         return WORKER_DIED if self.has_level_4 else None
 
     def end(self, leases: Iterable[int], due: Iterable[int]) -> None:
@@ -645,6 +659,7 @@ class QueueTable:
             self._assign(prefix)
 
     def _free_or_rest(self, position: int, job: JobRecord, rest_ms: int) -> None:
+        """Make a job available: now, or after `rest_ms` milliseconds unless that is 0."""
         job.due = self._clock.now + rest_ms if rest_ms else 0
         if job.due:
             self._clock.jobs.set(position, job.due)
@@ -654,11 +669,14 @@ class QueueTable:
         self.dirty_jobs.add(position)
 
     def _assign(self, prefix: str) -> None:
-        """Give free jobs to waiting requests (rule 3)."""
+        """Give free jobs to the requests that have waited longest. Stop at a request whose lease has run out."""
         line = self._lines.get(prefix)
         while line:
             request = next(iter(line))
-            if not self._clock.is_open(self.waiting[request].lease) or (position := self._first_free(prefix)) is None:
+            if not self._clock.is_open(self.waiting[request].lease):
+                return
+            position = self._first_free(prefix)
+            if position is None:
                 return
             self._give_to_waiting(position, request)
 
@@ -717,7 +735,7 @@ class QueueTable:
         if position is None:
             return self._leave_line(request) if request in self.waiting else None
         job = self.jobs[position]
-        if rest_ms == UNSEEN or job.reserved:
+        if rest_ms == UNSEEN or job.reserved:  # the worker never began this attempt
             rest_ms = 0
             error = None
             count = False
@@ -725,7 +743,8 @@ class QueueTable:
             job.attempts -= 1
         if error is not None:
             self._set_error(job, error)
-        if fail or (count and 0 < job.max_attempts <= job.attempts):
+        was_last_attempt = count and 0 < job.max_attempts <= job.attempts
+        if fail or was_last_attempt:
             self._fail(position, job)
         else:
             self._release(position, job)
@@ -733,7 +752,7 @@ class QueueTable:
         return job
 
     def _fail(self, position: int, job: JobRecord) -> None:
-        """Take a job away from its worker, and set it aside."""
+        """Take a job away from its worker, and mark it as failed."""
         index = self.indexes[job.prefix]
         job.failed = True
         if job.error is None:
@@ -803,7 +822,7 @@ class QueueTable:
         return rows
 
     def _needs_row(self, job: JobRecord, position: int) -> bool:
-        """Whether `load` can't tell everything about this job from its key (rule 5)."""
+        """Whether a job needs a row, because `load` can't derive all of its state from its key."""
         if job.attempts or job.priority or job.due or job.number >= NUMBER_LIMIT:
             return True
         if job.unique or job.failed or job.error is not None:
@@ -820,12 +839,7 @@ class QueueTable:
         """Load all series, jobs and waiting requests from their rows, and from the dict's `items`."""
         self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series}
         self.indexes = {prefix: JobIndex() for prefix, each in self.series.items() if each.jobs}
-        if since := {prefix: each.since for prefix, each in self.series.items() if each.jobs and each.since}:
-            for key, item in items.items():
-                if type(key) is str and (prefix := key[:-DIGITS]) in since:
-                    number = number_in(prefix, key)
-                    if number is not None and item.position >= since[prefix]:
-                        self.jobs[item.position] = JobRecord(prefix, number, 0)
+        self._load_jobs_without_rows(items)
         self.jobs.update((position, decode_job(data)) for position, data in jobs)
         for position, job in self.jobs.items():
             index = self.indexes[job.prefix]
@@ -848,6 +862,17 @@ class QueueTable:
             self.waiting[request] = waited
             self._lines.setdefault(waited.prefix, {})[request] = None
             self._of_lease.setdefault(waited.lease, {})[request] = None
+
+    def _load_jobs_without_rows(self, items: Mapping[Hashable, Item]) -> None:
+        """Make a job with the default state for each entry that was stored at or after its queue's `since`."""
+        since = {prefix: series.since for prefix, series in self.series.items() if series.jobs and series.since}
+        if not since:
+            return
+        for key, item in items.items():
+            if type(key) is str and (prefix := key[:-DIGITS]) in since:
+                number = number_in(prefix, key)
+                if number is not None and item.position >= since[prefix]:
+                    self.jobs[item.position] = JobRecord(prefix, number, 0)
 
 
 _POSITION = 2**64 - 1

@@ -72,8 +72,8 @@ class StateMachine(KeyMap):
         self.term_ids = term_ids.TermIds()
         self.size_limit: SizeLimit | None = None
         self.refused_as_full = 0
-        """How many operations this node has seen the limit refuse."""
-        # The dict's limit if the current batch may reach it, or else the quotas. With None, growth is not checked.
+        """How many operations this node has refused because the dict was full."""
+        # What limits the current batch: the dict's size limit if the batch may reach it, or else the quotas, if any.
         self._limited_by: SizeLimit | QuotaTable | None = None
         self._evictor = Evictor(self)
         self.system_rows = SystemRows({}, self.coordination.leases)
@@ -87,7 +87,7 @@ class StateMachine(KeyMap):
         self.hidden: list[Hashable] = []
         """The keys that are hidden from readers, because a `Tick` will remove them."""
         self._retimed: list[Hashable] = []
-        self._too_many_due = (0, 0)  # the index and time for which `hide_expired` last found more than a piece
+        self._too_many_due = (0, 0)  # the index and time at which `hide_expired` last found too many keys due
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
 
@@ -98,7 +98,8 @@ class StateMachine(KeyMap):
         return None if limit is None else limit.bytes
 
     def is_fully_labelled(self) -> bool:
-        """Whether every value of a custom codec has a label, because nothing was written before labels were."""
+        """Whether every value of a custom codec has a label (see `custom_codec`). That is so if the dict was still
+        empty when it reached the feature level that introduced labels."""
         return self._fully_labelled
 
     # -- changing ---------------------------------------------------------------------------------------------------
@@ -113,8 +114,9 @@ class StateMachine(KeyMap):
         self.coordination.load(state.other_rows, state.deadlines, self.items)
         self._evictor.load(state.other_rows)
         self.system_rows = SystemRows(state.other_rows, self.coordination.leases)
-        for sizes in self.coordination.tokens.sessions.values():
-            sizes.update({number: _kept_by(self.sessions[number]) for number in sizes if number in self.sessions})
+        for result_sizes in self.coordination.tokens.sessions.values():
+            for number in result_sizes.keys() & self.sessions.keys():
+                result_sizes[number] = _result_bytes(self.sessions[number])
         self.applied_index = state.index
         self._changes = Changes()
         self.take_events()
@@ -122,7 +124,7 @@ class StateMachine(KeyMap):
         self.digest()
 
     def use_settings(self, rows: Mapping[str, bytes]) -> None:
-        """Take over the `SETTINGS` among these system rows."""
+        """Load the feature level, the term ids, the size limit and the other `SETTINGS` from these system rows."""
         self.level = level_in(rows)
         self.weights = weights_at(self.level)
         self.term_ids = term_ids.TermIds(rows.get(term_ids.ROW))
@@ -138,7 +140,8 @@ class StateMachine(KeyMap):
         self.digest()
 
     def take_changes(self) -> Changes:
-        """Return the changes since the last call."""
+        """Return the changes since the last call, for the store to write. Also passes them on to the digest and to
+        `system_rows`."""
         taken = self._changes
         self._token_work = 0
         taken.index = self.applied_index
@@ -177,8 +180,8 @@ class StateMachine(KeyMap):
         if self._token_work >= BATCH_WORK // 2:
             return True
         coordination = self.coordination
-        named = len(coordination.dirty) + len(coordination.leases.replaced) + len(coordination.queues.dirty_jobs)
-        return len(self._changes.rows) + named >= PIECE
+        other_rows = len(coordination.dirty) + len(coordination.leases.replaced) + len(coordination.queues.dirty_jobs)
+        return len(self._changes.rows) + other_rows >= PIECE
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
@@ -199,10 +202,10 @@ class StateMachine(KeyMap):
         return self.system_rows.encoded.get("identity", b"")
 
     def divergence_from(self, snapshot: LoadedState) -> str | None:
-        """Return why the leader's snapshot can't be a later state of this machine, or None if it can. That can't be
-        told if the snapshot is more than `term_ids.KEPT` terms ahead."""
+        """Return why the leader's snapshot can't be a later state of this machine, or None if it can. A difference goes
+        unnoticed if the snapshot is more than `term_ids.KEPT` terms ahead."""
         if self._is_of_another_cluster(snapshot):
-            return "the leader's snapshot is from a cluster that was founded anew at the same addresses"
+            return "the leader's snapshot is from another cluster that was created at the same addresses"
         index = self.applied_index
         if index == 0:
             return None
@@ -213,7 +216,8 @@ class StateMachine(KeyMap):
         return None
 
     def _is_of_another_cluster(self, snapshot: LoadedState) -> bool:
-        """Whether the origins show that. Term ids can't, because a cluster's first term has none."""
+        """Whether the snapshot's origin shows that it is from another cluster. Term ids can't show that, because a
+        cluster's first term has none."""
         if self.revision == 0:
             return False  # this node has nothing to lose
         if not self.origin or self.origin == snapshot.other_rows.get("identity"):
@@ -249,9 +253,12 @@ class StateMachine(KeyMap):
             match cmd.decode_at(index, command):
                 case cmd.Batch() as batch:
                     limit = self.size_limit
-                    most = MOST_GROWTH * len(command)
-                    self._limited_by = limit if limit and size_of(self) + most > limit.bytes else self.quotas
-                    outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
+                    if limit and size_of(self) + MOST_GROWTH * len(command) > limit.bytes:
+                        self._limited_by = limit  # this batch might fill the dict
+                    else:
+                        self._limited_by = self.quotas
+                    results = self._apply_batch(index, batch)
+                    outcome = BatchApplied(batch.session, batch.sequence, results)
                 case cmd.OpenTokenSession(nonce, token_id):
                     if token_id in self.coordination.tokens.by_id:
                         self._open_session(index, token_id)
@@ -267,12 +274,7 @@ class StateMachine(KeyMap):
                     self.size_limit = SizeLimit.of(members, size_of(self)) if members else None
                     self._changes.system_rows[LIMIT_ROW] = cmd.encode(self.size_limit) if members else None
                 case cmd.Tick() as tick:
-                    self.coordination.tick(tick)
-                    self._show_hidden()
-                    if self.quotas:
-                        self._evictor.drain(self.quotas)
-                    for token in self.coordination.tokens.expired():
-                        self._end_token(token, "has expired")
+                    self._tick(tick)
             self.applied_index = index
             self.settled = self.revision
             self._changes.bytes += len(command)
@@ -281,12 +283,21 @@ class StateMachine(KeyMap):
             raise
         except Exception as error:
             reraise_signal()
+            cause = f"{type(error).__name__}: {error}".removesuffix(": ")
             raise StorageError(
-                f"entry {index} of the log could not be applied here: "
-                f"{f'{type(error).__name__}: {error}'.removesuffix(': ')}. This node has stopped, so as not to differ "
-                "from the others, which may have done it. Find out what is different here (memory, settings, codec), "
-                "then open it again: what was acknowledged is there"
+                f"entry {index} of the log could not be applied here: {cause}. This node has stopped, so that its data "
+                "won't differ from the other nodes', which may have applied the entry. Find out what is different here "
+                "(memory, settings, codec), then open the dict again. No acknowledged write is lost"
             ) from error
+
+    def _tick(self, tick: cmd.Tick) -> None:
+        """Advance the clock, remove what has expired, and go on evicting keys from quotas that are exceeded."""
+        self.coordination.tick(tick)
+        self._show_hidden()
+        if self.quotas:
+            self._evictor.drain(self.quotas)
+        for token in self.coordination.tokens.expired():
+            self._end_token(token, "has expired")
 
     def hide_expired(self, milliseconds: int) -> bool:
         """Hide the keys that the next log entry will remove. That entry is a `Tick` with the time `milliseconds`.
@@ -296,39 +307,45 @@ class StateMachine(KeyMap):
         anyway, or if it will also evict keys. If another change is applied before the `Tick`, readers see these keys
         again.
         """
-        if milliseconds > self.hidden_by and not self.coordination.draining:
-            if self.readable is not self.items and type(self.readable) is not Hiding:
-                return False
-            if self._too_many_due == (self.applied_index, milliseconds):
-                return False
-            keys, *_, is_last = self.coordination.due(milliseconds)
-            if not is_last:
-                self._too_many_due = (self.applied_index, milliseconds)
-                return False
-            if keys:
-                self.hidden_by = milliseconds
-                self.hidden = keys
-                self.readable = Hiding(self.items, keys)
-                if self._views:  # their readers must know every key that leaves the index
-                    for key in keys:
-                        self._views.keep(key, self.items[key], self.items[key])
-                self._note([(key, self.items[key].key, False) for key in keys])  # a list is queued all at once
+        if milliseconds <= self.hidden_by or self.coordination.draining:
+            return self.hidden_by > 0
+        if self.readable is not self.items and type(self.readable) is not Hiding:
+            return False  # readers are using a `StandIn`
+        if self._too_many_due == (self.applied_index, milliseconds):
+            return False
+        due = self.coordination.due(milliseconds)
+        if not due.is_last:
+            self._too_many_due = (self.applied_index, milliseconds)
+            return False
+        if due.keys:
+            self._hide(due.keys, milliseconds)
         return self.hidden_by > 0
+
+    def _hide(self, keys: list[Hashable], milliseconds: int) -> None:
+        """Hide keys from readers and from the index, until the `Tick` with this time removes them."""
+        self.hidden_by = milliseconds
+        self.hidden = keys
+        self.readable = Hiding(self.items, keys)
+        if self._views:  # the reader of a view must know every key that leaves the index
+            for key in keys:
+                self._views.keep(key, self.items[key], self.items[key])
+        self._update_index([(key, self.items[key].key, False) for key in keys])  # a list is queued atomically
 
     def _show_hidden(self) -> None:
         """Make the hidden keys visible to readers again, unless they have been removed."""
         keys = self.hidden
         self.hidden = []
         self.hidden_by = 0
-        self._note([(key, self.items[key].key, True) for key in keys if key in self.items])  # as in `hide_expired`
+        self._update_index([(key, self.items[key].key, True) for key in keys if key in self.items])
         if type(self.readable) is Hiding:
             self.readable = self.items
 
     def _raise_level(self, level: int, identity: str) -> None:
+        """Apply `RaiseLevel`. Raises `StorageError` if this release doesn't support the level."""
         if level > LEVEL:
             raise StorageError(
-                f"the cluster has gone on to feature level {level}, and this release of replidict knows {LEVEL}: "
-                "this node has stopped. Upgrade replidict here and open it again; nothing is lost"
+                f"the cluster has moved to feature level {level}, but this release of replidict supports only {LEVEL}, "
+                "so this node has stopped. Upgrade replidict here and open the dict again; nothing is lost"
             )
         # A session may have a batch without labels on its way, even though the dict is still empty.
         if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
@@ -346,32 +363,43 @@ class StateMachine(KeyMap):
                 self._changes.system_rows["identity"] = identity.encode()
 
     def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
+        """Perform the operations of a batch, and return their results, which the session also keeps. A batch that is
+        not the next one of its session, such as a duplicate, is answered without performing anything."""
         session = self.sessions.get(batch.session)
         if session is None:
             return Refusal.NO_SESSION
         if batch.sequence != session.sequence + 1:
             return answer_without_applying(session, batch)
+
         operations = batch.operations
         rows = self._changes.rows
-        done = len(rows)
+        earlier_row_count = len(rows)
         coordination = self.coordination
         coordination.begin_batch()
-        if (token_id := coordination.tokens.owners.get(batch.session)) is not None:
+        token_id = coordination.tokens.owners.get(batch.session)
+        if token_id is not None:
             results = self._perform_for(coordination.tokens.by_id[token_id], operations)
         elif coordination.clock.deadlines and coordination.has_overdue:
             results = self._perform_with_overdue(operations, self._perform)
         elif len(operations) == 1:
             results = [self._perform(operations[0])]
         else:
-            together = self._put_all(operations) if self._limited_by is None else None
-            results = together or [*map(self._perform, paced(operations))]
+            put_results = self._put_all(operations) if self._limited_by is None else None
+            results = put_results or [*map(self._perform, paced(operations))]
+
+        # A plain write may have stored a key that is named like an entry of a stream or queue.
         if coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
-            queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
-        if batch.session not in self.sessions:  # the batch has closed it
+            was_cleared = rows is not self._changes.rows  # `Clear` starts a new list
+            new_rows = self._changes.rows if was_cleared else rows[earlier_row_count:]
+            queue_operations.adopt_new(self, new_rows)
+        if batch.session not in self.sessions:  # the batch has closed its own session
             return results
+
+        # The session keeps all results that the sender has not acknowledged, in case it sends their batches again.
         replies: tuple[tuple[int, list[Any]], ...] = ((batch.sequence, results),)
         if batch.acknowledged < session.sequence:
-            replies = (*[reply for reply in session.replies if reply[0] > batch.acknowledged], *replies)
+            unacknowledged = [reply for reply in session.replies if reply[0] > batch.acknowledged]
+            replies = (*unacknowledged, *replies)
         session = Session(batch.sequence, index, replies)
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
         self.sessions[batch.session] = session
@@ -381,22 +409,27 @@ class StateMachine(KeyMap):
         return results
 
     def _open_session(self, index: int, token_id: str | None) -> None:
-        """Open a session. If there are too many, close the least recently used one that has the same token, or none."""
+        """Open a session. If there are too many, close the least recently used one. The sessions of each token are
+        counted separately, and so are those without a token."""
         tokens = self.coordination.tokens
-        tokens.forget_session(index)
+        tokens.forget_session(index)  # a restored dict may still have a row with this number
         session = Session(0, index, ())
         self.sessions[index] = session
         self._changes.sessions[index] = session
         if token_id is None:
             while len(self.sessions) - len(tokens.owners) > outcomes.max_sessions(self.level):
-                self._close_session(next(each for each in self.sessions if each not in tokens.owners))
+                least_recent = next(each for each in self.sessions if each not in tokens.owners)
+                self._close_session(least_recent)
         else:
             tokens.add_session(index, token_id)
             if len(tokens.sessions[token_id]) > guard.SESSIONS_MAX:
-                self._close_session(min(tokens.sessions[token_id], key=self._last_use))
+                least_recent = min(tokens.sessions[token_id], key=self._last_use)
+                self._close_session(least_recent)
 
     def _last_use(self, session: int) -> tuple[int, int]:
-        return self.sessions[session].used if session in self.sessions else 0, session
+        """Return a key that sorts the least recently used session first."""
+        used = self.sessions[session].used if session in self.sessions else 0
+        return used, session
 
     def _close_session(self, session: int) -> bool:
         self.coordination.tokens.forget_session(session)
@@ -408,10 +441,11 @@ class StateMachine(KeyMap):
     def _perform_with_overdue(
         self, operations: list[cmd.Operation], perform: Callable[[cmd.Operation], cmd.Result]
     ) -> list[cmd.Result]:
-        """Perform operations while keys may be overdue. Those that an operation names expire first."""
+        """Perform operations while some keys are overdue: past their deadline, but not removed yet. The overdue keys
+        that an operation names are removed before it is performed."""
         coordination = self.coordination
         results = []
-        expiring = len(coordination.leases.expiring)
+        expiring_before = len(coordination.leases.expiring)
         for operation in paced(operations):
             try:
                 keys = canonical_keys(operation.named_keys())
@@ -419,15 +453,16 @@ class StateMachine(KeyMap):
                 keys = []  # the operation will be refused
             coordination.expire_overdue(self.items[key].position for key in keys if key in self.items)
             results.append(perform(operation))
-        # Remove as many overdue keys as the batch has added, so that no writer can make the backlog grow for ever.
-        added = max(len(coordination.leases.expiring) - expiring, 0)
+        # Remove one overdue key for each expiring key that the batch has added, so that no writer can make the backlog
+        # grow for ever.
+        added = max(len(coordination.leases.expiring) - expiring_before, 0)
         overdue = coordination.clock.keys.due(coordination.clock.now)
         coordination.expire_overdue(position for _, position in islice(overdue, added))
         return results
 
     def _perform(self, operation: cmd.Operation, checks: guard.TokenGuard | None = None) -> cmd.Result:
-        """Perform one operation. Every operation checks its arguments before it changes anything, so a refused
-        operation changes nothing."""
+        """Perform one operation, and return its result. `checks` is the guard of the token that has sent it, if any. A
+        refused operation changes nothing, and its result is the str "ErrorName: message"."""
         try:
             if checks is not None:
                 return self._perform_guarded(operation, checks)
@@ -452,11 +487,12 @@ class StateMachine(KeyMap):
             try:
                 evictions = self._evictor.plan(quotas, growth, access)
             except OverQuota as refused:
-                if self._may_write(op):
+                if self._may_write(op):  # an operation whose conditions fail writes nothing, so it needs no room
                     return f"DictFull: {refused}"
         if type(self._limited_by) is SizeLimit:
-            op = self._limited_by.admit(self, op, growth, sum(freed for _, _, freed, _ in evictions), self._may_write)
-        if quotas and evictions:
+            evicted_bytes = sum(size for _, _, size, _ in evictions)
+            op = self._limited_by.admit(self, op, growth, evicted_bytes, self._may_write)
+        if quotas and evictions:  # they are carried out only once the operation changes a key
             quotas.make_room = partial(self._evictor.evict, evictions, self.revision)
         try:
             return _PERFORM[type(op)](self, op)
@@ -467,7 +503,7 @@ class StateMachine(KeyMap):
     def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
         had_one = self._evictor.set_quota(op)
         if type(self._limited_by) is not SizeLimit:
-            self._limited_by = self.quotas
+            self._limited_by = self.quotas  # the rest of this batch must use the new table
         return had_one
 
     def _may_write(self, op: cmd.Operation) -> bool:
@@ -499,7 +535,8 @@ class StateMachine(KeyMap):
     # -- access tokens ----------------------------------------------------------------------------------------------
 
     def _perform_for(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
-        """Perform the operations of a token's session."""
+        """Perform the operations of a token's session. Once their results have reached `RESULT_BYTES_MAX`, the
+        remaining operations are refused."""
         checks = guard.TokenGuard(self, token)
         room = guard.RESULT_BYTES_MAX
 
@@ -514,8 +551,9 @@ class StateMachine(KeyMap):
         return [*map(perform, paced(operations))]
 
     def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
+        """Perform an operation for a token, if its guard admits it."""
         self._token_work += work_of(operation)
-        if self._token_work >= BATCH_WORK // 8:  # `paced` would let 2,000 slow operations pass
+        if self._token_work >= BATCH_WORK // 8:  # `paced` alone would wait for 2,000 of these slow operations
             keep_alive()
         admitted = checks.admit(operation)
         self._acting_for = checks.token.id
@@ -531,22 +569,24 @@ class StateMachine(KeyMap):
         return self._perform(op.operation, guard.TokenGuard(self, token))
 
     def _limit_results(self, token_id: str, latest: int) -> None:
-        """Drop old results that a token's processes have not acknowledged, if they take too much memory. A process that
-        still needs them gets `OutcomeUnknown`."""
+        """Drop old results that a token's processes have not acknowledged, if they take too much memory. `latest` is
+        the session that has just written. A process that still needs dropped results gets `OutcomeUnknown`."""
         sizes = self.coordination.tokens.sessions[token_id]
         session = self.sessions[latest]
-        while len(session.replies) > guard.REPLIES_MAX or (
-            len(session.replies) > 1 and _kept_by(session) > guard.RESULT_BYTES_MAX
-        ):
+        while _keeps_too_much(session):
             session = Session(session.sequence, session.used, session.replies[1:])
         self.sessions[latest] = session
         self._changes.sessions[latest] = session
-        sizes[latest] = _kept_by(session)
-        if (excess := sum(sizes.values()) - guard.RESULT_BYTES_MAX) > 0:
-            for other in sorted(sizes.keys() - {latest}, key=self._last_use):
-                if excess > 0 and sizes[other]:
-                    excess -= sizes[other]
-                    self._close_session(other)
+        sizes[latest] = _result_bytes(session)
+
+        # If the token's sessions together still keep too much, close the least recently used ones.
+        excess = sum(sizes.values()) - guard.RESULT_BYTES_MAX
+        if excess <= 0:
+            return
+        for other in sorted(sizes.keys() - {latest}, key=self._last_use):
+            if excess > 0 and sizes[other]:
+                excess -= sizes[other]
+                self._close_session(other)
 
     def _revoke_token(self, op: cmd.RevokeToken) -> cmd.Result:
         token = self.coordination.tokens.by_name.get(op.name)
@@ -560,10 +600,13 @@ class StateMachine(KeyMap):
 
     def _update_token(self, op: cmd.UpdateToken) -> cmd.Result:
         token = self.coordination.tokens.by_name.get(op.name)
-        if token is not None and self.coordination.tokens.update(token, op):
+        if token is None:
+            return False
+        has_lost_a_right = self.coordination.tokens.update(token, op)
+        if has_lost_a_right:
             self._end_sessions_of(token)
             self.coordination.leases.disown(token.id)
-        return token is not None
+        return True
 
     def _end_sessions_of(self, token: TokenRecord) -> None:
         """Close a token's sessions. Its leases don't end at once, because their holders may not have heard of this."""
@@ -574,18 +617,19 @@ class StateMachine(KeyMap):
     # -- operations -------------------------------------------------------------------------------------------
 
     def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
-        """A fast path for the common case of a batch that contains only `Put` operations. For any other batch,
-        returns None without doing anything."""
+        """Perform a batch of several `Put` operations at once, which is faster, and return their revisions. For any
+        other batch, return None without doing anything."""
         puts = [op for op in operations if type(op) is cmd.Put]
-        if not 1 < len(puts) == len(operations):
+        if len(puts) != len(operations) or len(puts) < 2:
             return None
         try:
-            found = canonical_keys([op.key for op in puts])
+            keys = canonical_keys([op.key for op in puts])
         except Malformed:
             return None  # perform them one by one, so that only the invalid one is refused
         revisions = range(self.revision + 1, self.revision + 1 + len(puts))
         self.revision = revisions[-1]
-        self.show(self.make_items(found, [(op.key, op.value) for op in puts], revisions), in_place=True)
+        items = self.make_items(keys, [(op.key, op.value) for op in puts], revisions)
+        self.show(items, in_place=True)
         return list(revisions)
 
     def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
@@ -611,54 +655,63 @@ class StateMachine(KeyMap):
         return None if item is None else [item.key, item.value]
 
     def _clear(self, op: cmd.Clear) -> cmd.Result:
+        """Remove all keys, and return how many there were."""
         count = len(self.items)
-        if count:
-            self.revision += 1
-            if count > self._max_clear_events:
-                self._earlier_events = []
-                self._events = [KeyChange(0, b"", None, self.revision, None, "clear")]
-            else:
-                self._add_removal_events([*self.items.values()])
-            self._replace_items({})
-            self.item_bytes = 0
-            self.coordination.forget_all_keys()
-            for account in self.quotas.accounts.values() if self.quotas else ():
+        if not count:
+            return 0
+        self.revision += 1
+        if count > self._max_clear_events:  # watches get a single event, which also replaces the earlier ones
+            self._earlier_events = []
+            self._events = [KeyChange(0, b"", None, self.revision, None, "clear")]
+        else:
+            self._add_removal_events([*self.items.values()])
+        self._replace_items({})
+        self.item_bytes = 0
+        self.coordination.forget_all_keys()
+        if self.quotas:
+            for account in self.quotas.accounts.values():
                 account.clear()
-            self._changes.rows = []
-            self._changes.deleted = []
-            self._changes.cleared = True
-            self._digest.clear()
+        self._changes.rows = []
+        self._changes.deleted = []
+        self._changes.cleared = True
+        self._digest.clear()
         return count
 
     def _equal(self, left: bytes, right: bytes) -> bool:
+        """Whether two encoded values are equal, for `CompareAndSet`."""
         codec = self._codec
         if self._acting_for is not None and max(len(left), len(right)) > guard.COMPARED_MAX:
             return left == right
-        # Only release 0.1.0 sent this comparison for a custom codec. A later one comes from a program without a codec.
+        # Only release 0.1.0 sent `CompareAndSet` for values of a custom codec. From `LABEL_LEVEL` on, it always comes
+        # from a program that uses the built-in codec.
         if self.level < LABEL_LEVEL and not isinstance(codec, FaithfulCodec):
             return left == right or bool(codec.decode(left) == codec.decode(right))
         return equal(left, right)
 
     def _remove_if(self, op: cmd.Remove) -> cmd.Result:
+        """Apply `Remove`."""
         key = canonical_key(op.key)
         present = self.items.get(key)
         if present is None:
             return False if op.last and self.items else None
-        if present.revision != op.revision or (op.last and next(reversed(self.items.values())) is not present):
+        if present.revision != op.revision:
             return False
+        if op.last and next(reversed(self.items.values())) is not present:
+            return False  # a newer key has been inserted
         self.remove(key)
         return True
 
     def _take(self, op: cmd.Take) -> cmd.Result:
+        """Apply `Take`."""
         if not self.items:
             return None
-        where = next(reversed(self.items)) if op.key is None else canonical_key(op.key)
-        present = self.items.get(where)
+        key = next(reversed(self.items)) if op.key is None else canonical_key(op.key)
+        present = self.items.get(key)
         if present is None:
             return None
         if not is_portable(present.value):
             return False
-        self.remove(where)
+        self.remove(key)
         return [present.key, present.value]
 
     def _increment(self, op: cmd.Increment) -> cmd.Result:
@@ -666,7 +719,7 @@ class StateMachine(KeyMap):
         present = self.items.get(key)
         value = incremented(op, None if present is None else present.value)
         if isinstance(value, bytes):
-            self.store(key, op.key, value, keeps=True)
+            self.store(key, op.key, value, keep_expiry=True)
         return value
 
     def _increment_expiring(self, op: cmd.IncrementExpiring | cmd.DatedIncrement, wall_ms: int = 0) -> cmd.Result:
@@ -680,6 +733,7 @@ class StateMachine(KeyMap):
     # -- operations for expiry and fencing --
 
     def _expiring(self, op: cmd.Expiring) -> cmd.Result:
+        """Perform the wrapped write and, if it has stored its value, give the key its ttl and lease."""
         leases = self.coordination.leases
         if op.lease is not None:
             leases.check_open(op.lease)
@@ -691,6 +745,7 @@ class StateMachine(KeyMap):
         return result
 
     def _dated(self, op: cmd.Dated) -> cmd.Result:
+        """Perform a `Dated` operation. If its key is past its wall-clock deadline, the key expires first."""
         key = canonical_key(op.key)
         if self.has_ended(key, op.now_ms):
             self.coordination.expired += 1
@@ -709,6 +764,7 @@ class StateMachine(KeyMap):
         return _PERFORM[type(op.operation)](self, op.operation)
 
     def _expire(self, op: cmd.Expire, wall_ms: int = 0) -> cmd.Result:
+        """Set or remove a key's ttl, and return whether the key exists. `wall_ms` is its wall-clock deadline, or 0."""
         key = canonical_key(op.key)
         item = self.items.get(key)
         if item is None:
@@ -724,8 +780,15 @@ class StateMachine(KeyMap):
         return True
 
 
-def _kept_by(session: Session) -> int:
+def _result_bytes(session: Session) -> int:
+    """Return the approximate size of the results that a session keeps."""
     return sum(guard.result_bytes(results) for _, results in session.replies)
+
+
+def _keeps_too_much(session: Session) -> bool:
+    """Whether a token's session must drop its oldest results. Those of its last batch are always kept."""
+    count = len(session.replies)
+    return count > guard.REPLIES_MAX or (count > 1 and _result_bytes(session) > guard.RESULT_BYTES_MAX)
 
 
 _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {

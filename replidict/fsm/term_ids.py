@@ -1,7 +1,8 @@
-"""The ids of the latest terms, which tell whether a copy of the dict was made from this log.
+"""The ids of the latest terms, which show whether a copy of the dict was made from this log.
 
-In Raft, two logs that have the same term at an index are equal up to there. But a cluster that is put back to older
-directories uses the same term numbers again. So each leader begins its term with an id that is never repeated.
+In Raft, two logs that have the same term at an index are equal up to there. But a cluster whose directories are
+replaced by older copies uses the same term numbers again. So each leader begins its term with an id that is never
+repeated.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Applies transactions and increments. All results are computed before anything changes.
 
 A transaction may have read a range of keys. The command carries the number of keys in the range and their highest
-revision, and each node counts again if anything was written since. A node that has no sorted index goes through all its
-keys for that, and builds a part of the index each time: it is complete after 20 such commits, or after 100 with a
-million keys.
+revision, and each node counts again if anything was written since. Without a sorted index, a node has to scan all its
+keys for that, so it also builds a part of the index each time. The index is complete after 20 such commits, or after
+100 with a million keys.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ _NAN: Final[float] = struct.unpack(">d", b"\x7f\xf8\0\0\0\0\0\0")[0]
 
 
 def add(left: object, right: object) -> Number:
-    """Return the sum. Raises `TypeError` if the two can't be added, or `OverflowError` if the sum can't be stored
-    (rule 2)."""
+    """Return the sum. Raises `TypeError` if the two can't be added, or `OverflowError` if the sum can't be stored."""
     if type(left) is int and type(right) is int:
         return left + right
     a = number(left)
@@ -101,6 +100,7 @@ def stored_number(data: bytes) -> Number:
 
 
 def _exact(a: Number, b: Number) -> Decimal:
+    """Return the exact sum of two numbers, of which at least one is a Decimal."""
     if isinstance(a, float) or isinstance(b, float):
         raise TypeError("a float and a Decimal can't be added: convert one of them")
     if any(isinstance(part, int) and part.bit_length() > 4 * DIGITS for part in (a, b)):
@@ -135,18 +135,23 @@ def summary(items: Collection[Item]) -> tuple[int, int]:
 def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> list[tuple[int, int]]:
     """Return the `summary` of each range, with only one pass over the keys."""
     if len(ranges) == 1:
-        return [summary([items[key] for key in paced(each.among(paced(items)))]) for each in ranges]
-    # The keys are not sorted, because that would hold the GIL for too long.
+        (only_range,) = ranges
+        keys = only_range.among(paced(items))
+        return [summary([items[key] for key in paced(keys)])]
+
+    # Sorting the keys would hold the GIL for too long. Instead, put them into the buckets between the ranges' bounds.
     edges = sorted({edge for each in paced(ranges) for edge in each.bounds() if edge is not None})
-    between: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
+    buckets: list[list[Item]] = [[] for _ in range(len(edges) + 1)]
     for key, item in paced(items.items()):
         if type(key) is str:
-            between[bisect_right(edges, key)].append(item)
-    counts, newest = zip(*map(summary, between), strict=True)
+            buckets[bisect_right(edges, key)].append(item)
+    counts, revisions = zip(*map(summary, buckets), strict=True)
+
     found = []
     for first, behind in map(KeyRange.bounds, paced(ranges)):
-        part = slice(bisect_right(edges, first), None if behind is None else bisect_right(edges, behind))
-        found.append((sum(counts[part]), max(newest[part], default=0)))
+        start = bisect_right(edges, first)
+        stop = None if behind is None else bisect_right(edges, behind)
+        found.append((sum(counts[start:stop]), max(revisions[start:stop], default=0)))
     return found
 
 
@@ -154,10 +159,13 @@ def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
     found = []
-    left = len(keys.items)
+    looked_up = 0
     for each in paced(ranges):
         few = keys.few_in(each)
-        if few is None or (left := left - len(few)) < 0:  # the ranges may overlap
+        if few is None:
+            return summaries(keys.items, ranges)
+        looked_up += len(few)
+        if looked_up > len(keys.items):  # the ranges overlap so much that one scan is faster
             return summaries(keys.items, ranges)
         found.append(summary([keys.items[key] for key in few]))
     return found
@@ -165,16 +173,18 @@ def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
 
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
     """Like `transact`, but first check the ranges that the transaction has read."""
-    return transact(keys, op) if _has_ranges(keys, op) else conflicts(op, keys.items, keys.revision) or []
+    if _ranges_are_unchanged(keys, op):
+        return transact(keys, op)
+    return conflicts(op, keys.items, keys.revision) or []
 
 
 def conflicts_under(keys: KeyMap, op: cmd.TransactUnder) -> list[bytes] | None:
     """Like `conflicts`, but also check the ranges."""
     changed = conflicts(op, keys.items, keys.revision)
-    return changed if changed is not None or _has_ranges(keys, op) else []
+    return changed if changed is not None or _ranges_are_unchanged(keys, op) else []
 
 
-def _has_ranges(keys: KeyMap, op: cmd.TransactUnder) -> bool:
+def _ranges_are_unchanged(keys: KeyMap, op: cmd.TransactUnder) -> bool:
     """Whether the ranges are as the transaction has read them."""
     if keys.revision == op.read_at or not op.ranges:
         return True
@@ -194,48 +204,60 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if found:
             keys.remove_all(found)
         return keys.revision
+    return _write_mixed(keys, op)
+
+
+def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
+    """Apply writes of any kind for `transact`. All checks are made before the first change."""
     queues = keys.coordination.queues
     entries = list[EntryWrite]()
-    finished = set[int]()
+    finished_jobs = set[int]()
     for write in paced(op.writes):
         if type(write) is cmd.FinishJob:
             job = keys.items.get(canonical_key(write.key))
             queues.check_has(write.request, None if job is None else job.position)
-            finished.add(queues.held[write.request])
+            finished_jobs.add(queues.held[write.request])
         elif type(write) is cmd.Enqueue or type(write) is cmd.ImportJob:
             entries.append(write)
     if entries:
         check_entries(keys, entries)
     steps = planned(op, keys.items)
     if isinstance(steps, bytes):
-        return steps
+        return steps  # the key of an increment that has failed
     if not steps and not any(adds_key(keys, write) for write in entries):
-        return keys.revision
-    leases = keys.coordination.leases
+        return keys.revision  # nothing would change
     for step in paced(steps):
         if step.expiring is not None and step.expiring.lease is not None:
-            leases.check_open(step.expiring.lease)
+            keys.coordination.leases.check_open(step.expiring.lease)
+
     keys.revision += 1
-    for position in finished:
+    for position in finished_jobs:
         queues.forget(position, finished=True)
+    pending = _record_steps(keys, steps)
+    if entries:
+        add_entries(keys, entries, pending)
+    removes_nothing = not entries and all(step.value is not None for step in steps)
+    keys.show(pending, in_place=removes_nothing)
+    return keys.revision
+
+
+def _record_steps(keys: KeyMap, steps: list[Step]) -> dict[Hashable, Item | None]:
+    """Record the planned changes in the current revision, and return them for `KeyMap.show`."""
     pending: dict[Hashable, Item | None] = {}
-    for key, encoded, value, expiring, keeps in paced(steps):
+    for key, encoded, value, expiring, keep_expiry in paced(steps):
         present = pending[key] if key in pending else keys.items.get(key)
         if present is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
         if value is not None:
-            item = keys.make_item(present, key, encoded, value, keeps)
+            item = keys.make_item(present, key, encoded, value, keep_expiry)
             pending[key] = item
             if expiring is not None:
                 wall_ms = expiring.wall_ms if type(expiring) is cmd.DatedPut else 0
-                leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)
+                keys.coordination.leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)
         elif present is not None:
             pending[key] = None
             keys.note_removal(present)
-    if entries:
-        add_entries(keys, entries, pending)
-    keys.show(pending, in_place=not entries and all(step.value is not None for step in steps))
-    return keys.revision
+    return pending
 
 
 _PUT = frozenset({cmd.Put})
@@ -245,14 +267,14 @@ _DELETE = frozenset({cmd.Delete})
 class Step(NamedTuple):
     """One planned change to a key."""
 
-    where: Hashable
+    canonical: Hashable
     """The canonical key (see `equality`)."""
     key: bytes
     value: bytes | None
     """The new value, or None to remove the key."""
     expiring: cmd.Expiring | None
-    """The key's new expiry. If None, the key becomes permanent, unless `keeps` is set."""
-    keeps: bool
+    """The key's new expiry. If None, the key becomes permanent, unless `keep_expiry` is set."""
+    keep_expiry: bool
     """Whether the key keeps its current expiry."""
 
 
@@ -263,25 +285,26 @@ def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -
     key is not listed. So the list may be empty.
     """
     changed = []
-    for (key, seen), where in zip(op.checks, canonical_keys([key for key, _ in op.checks]), strict=True):
-        present = items.get(where)
-        if (None if present is None else present.revision) != seen:
+    for (key, revision_read), canonical in zip(op.checks, canonical_keys([key for key, _ in op.checks]), strict=True):
+        present = items.get(canonical)
+        if (None if present is None else present.revision) != revision_read:
             changed.append(key)
-    return changed if changed or op.whole not in (None, revision) else None
+    dict_has_changed = op.whole not in (None, revision)
+    return changed if changed or dict_has_changed else None
 
 
 def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | bytes:
     """Return the changes that the writes make, in order, or the key of an increment that fails."""
     steps: list[Step] = []
-    so_far: dict[Hashable, bytes | None] = {}
+    so_far: dict[Hashable, bytes | None] = {}  # the values after the earlier writes, with None for a removed key
     for each in paced(op.writes):
         if isinstance(each, EntryWrite):
             continue
         expiring = each if isinstance(each, cmd.Expiring) else None
         write = each.operation if isinstance(each, cmd.Expiring) else each
-        where = canonical_key(write.key)
-        stored = items.get(where)
-        present = so_far.get(where) if where in so_far or stored is None else stored.value
+        canonical = canonical_key(write.key)
+        stored = items.get(canonical)
+        present = so_far.get(canonical) if canonical in so_far or stored is None else stored.value
         value: bytes | None = None
         match write:
             case cmd.Put() | cmd.Rewrite():
@@ -293,8 +316,9 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
                 if not isinstance(total, bytes):
                     return write.key
                 value = total
-        so_far[where] = value
-        steps.append(Step(where, write.key, value, expiring, isinstance(write, cmd.Increment | cmd.Rewrite)))
+        so_far[canonical] = value
+        keep_expiry = isinstance(write, cmd.Increment | cmd.Rewrite)
+        steps.append(Step(canonical, write.key, value, expiring, keep_expiry))
     return steps
 
 

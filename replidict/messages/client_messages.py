@@ -11,7 +11,8 @@ Rules:
 
 4. Each request declares the type of its `answer`, and the `pool` of threads that handles it. If that type is a
    `PartialAnswer`, any number of them are followed by a `DoneAnswer`.
-5. What a request touches is declared in `node.serving.request_access`. Otherwise it is refused to an access token.
+5. `node.serving.request_access` declares which keys each request reads or writes. A client with an access token may
+   send only requests that are declared there.
 
 Keys and values are encoded with the built-in codec, whatever codec the node uses.
 """
@@ -54,7 +55,7 @@ class DoneAnswer(_Answer, frozen=True, omit_defaults=True, tag=1):
     """The request succeeded and has no result."""
 
     warning: str = ""
-    """Why a listing could only be empty. Release 0.5.0 ignores this."""
+    """A warning if the client's token may read none of the listed keys. Release 0.5.0 ignores this."""
 
 
 class FailedAnswer(_Answer, frozen=True, tag=2):
@@ -139,7 +140,7 @@ class RepairAnswer(_Answer, frozen=True, tag=51):
 
 
 class PieceAnswer(_Answer, frozen=True, tag=10):
-    """A piece of a backup file. `total_bytes` is the size of the whole file."""
+    """A chunk of a backup file. `total_bytes` is the size of the whole file."""
 
     total_bytes: Number
     data: bytes
@@ -193,7 +194,7 @@ class JobDetails(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
 class EncodedEntry(msgspec.Struct, frozen=True, array_like=True):
     """A key and its value. `value` is None if the key was removed while the keys were being listed. `ttl` is the number
     of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job. `wall_ms` is
-    the Unix time at which an adapter's entry ends, or 0."""
+    the key's wall-clock deadline as a Unix time, or 0."""
 
     key: bytes
     value: bytes | None
@@ -271,7 +272,7 @@ Answer = (
     | DiscoverAnswer
 )
 PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
-"""Answers that are never the final answer to a request (rule 2)."""
+"""Answers that carry part of a result. A final answer always follows them."""
 
 
 # -- requests ----------------------------------------------------------------------------------------------------------
@@ -418,7 +419,8 @@ class RepairQuestion(msgspec.Struct, frozen=True, array_like=True):
     release: tuple[Number, _Text]
     """The fields of `version.Release`."""
     has_moved_files: bool
-    """Until then, the node only asks for approval, and the members don't change."""
+    """Whether the node has moved its damaged files aside. Until then, it only asks for approval, and the members don't
+    change."""
     voter: bool
     voter_count: Number
 
@@ -662,8 +664,8 @@ class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
 
 
 class DiscoverRequest(_Request, frozen=True, tag=50):
-    """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
-    its address and, unless it only asks for `DiscoverAnswer.notices`, its cluster."""
+    """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A sender that is
+    already a member sets `address`. It also sets `cluster_id`, unless it only wants `DiscoverAnswer.notices`."""
 
     answer = DiscoverAnswer
     pool = "looks"

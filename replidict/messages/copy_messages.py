@@ -82,7 +82,8 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     archive: str | None = None
     """An absolute path, or a URL that may contain credentials."""
     provisional: bool = False
-    """Whether the `replidict` command has made up these settings. Such a node gives way to any program."""
+    """Whether the `replidict` command has chosen these settings itself. Such a node is closed when a program opens the
+    directory."""
 
     @property
     def security(self) -> SecuritySettings:
@@ -106,8 +107,8 @@ class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The partial copy that a process already has. If the first update is not whole, it has only what has changed
-    since. Its rows then lack the values that the copy has."""
+    """The partial copy that a process already has. The node's first update may then contain only what has changed
+    since, and leave out the values that the copy already has."""
 
     index: int
     revision: int
@@ -115,12 +116,12 @@ class Resume(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Subscribe(_AttachMessage, frozen=True, tag=15):
-    """What a process that copies only some keys wants to be told. The first one is part of `Attach` or `Connect`. Later
-    ones only add `watches` and `pins`. Answer: `Effects`."""
+    """The keys, watches, leases and requests about which a process with a partial copy wants updates. The first one is
+    part of `Attach` or `Connect`. Later ones only add `watches` and `pins`. Answer: `Effects`."""
 
     watches: list[Watched]
     pins: list[tuple[int, bytes]]
-    """Single keys to copy, encoded, each after the number that cancels it."""
+    """Single keys to copy, as pairs of a number for `Cancel` and the encoded key."""
     prefixes: list[bytes] = []
     """The prefixes to copy, in UTF-8."""
     leases: list[int] = []
@@ -169,7 +170,7 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     subscribe: Subscribe | None = None
     """Asks for `Effects` instead of the log. At feature level 4, a node of release 0.5.0 sends the log anyway."""
     max_feature_level: int | None = None
-    """The program's option. It holds the level even if the node was started without it."""
+    """The program's option. It caps the feature level even if the node was started without it."""
     program: str = ""
     """The host, process id and program. Release 0.5.0 doesn't send it."""
 
@@ -310,7 +311,7 @@ class Converted(_AttachMessage, frozen=True):
 
 
 class Discovered(_AttachMessage, frozen=True):
-    """What a program's `discover=` function has returned, and why that is incomplete."""
+    """The addresses that a program's `discover=` function has returned. `error` says why they may be incomplete."""
 
     addresses: list[str]
     error: str = ""
@@ -334,7 +335,7 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     settings: NodeSettings | None = None
     """The settings with which to restart the node process after a crash. None if `replidict serve` runs the node."""
     alone: bool = False
-    """Whether the node founded its cluster alone, and no other node has ever been a member."""
+    """Whether the node created its cluster alone, and no other node has ever been a member."""
     security: SecuritySettings | None = None
     """The security settings with which the node runs."""
     wants_codec: bool = False
@@ -453,7 +454,7 @@ class Connected(_AttachMessage, frozen=True, tag=9):
     identity: str
     address: str
     old_secret: bool = False
-    """Whether the process has proved another secret than the node's first."""
+    """Whether the process has authenticated with one of the node's other secrets, not with its first."""
     level: int = 5
     """As in `Attached`."""
 

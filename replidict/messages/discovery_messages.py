@@ -19,7 +19,7 @@ _Texts = Annotated[list[_Text], msgspec.Meta(max_length=ADDRESSES_MAX)]
 
 
 class Founding(msgspec.Struct, frozen=True, array_like=True):
-    """A proposal to found a cluster."""
+    """A proposal to create a cluster."""
 
     cluster_id: _Text
     proposer: _Text

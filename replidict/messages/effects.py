@@ -33,7 +33,7 @@ class Row(SentItem, frozen=True, gc=False, array_like=True, tag=1):
     job: JobRecord | None = None
     """The job that the key belongs to, if that was asked for."""
     wall_ms: int = 0
-    """The Unix time at which an adapter's entry ends, or 0."""
+    """The key's wall-clock deadline as a Unix time in milliseconds, or 0."""
 
 
 class WatchEvent(KeyChange, frozen=True, gc=False, array_like=True, tag=2):
@@ -78,7 +78,8 @@ class GivenJob(_Effect, frozen=True):
 
 
 class Standing(_Effect, frozen=True, tag=6):
-    """What has become of a request for a lock or a job. By default, the cluster doesn't have it (any more)."""
+    """The state of a request for a lock or a job. If all fields have their defaults, the cluster has no such
+    request."""
 
     request: int
     token: int | None = None
@@ -137,7 +138,7 @@ class Page(_Effect, frozen=True, tag=10):
 
 
 class Progress(_Effect, frozen=True, tag=11):
-    """Ends an update, and says where the node was when the update began."""
+    """Ends an update, and has the node's index, revision and counters from when the update began."""
 
     index: int
     revision: int

@@ -1,4 +1,4 @@
-"""The names of members, and what nodes remember about where a member is (see `raft.addresses`).
+"""Builds and takes apart the names by which members know each other (see `raft.addresses`).
 
 A member's *name* is the address at which it joined. If another member has that name, a part of the node id is added.
 """

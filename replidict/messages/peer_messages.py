@@ -176,7 +176,9 @@ class SnapshotChunk(_Message, frozen=True, tag=6):
     def __post_init__(self) -> None:
         """Refuse a chunk that extends beyond the end of the file."""
         if self.offset + len(self.data) > self.total_bytes:
-            raise ValueError(f"a chunk up to {self.offset + len(self.data)} of a file of {self.total_bytes} bytes")
+            raise ValueError(
+                f"a chunk ends at byte {self.offset + len(self.data)} of a file of {self.total_bytes} bytes"
+            )
 
 
 class SnapshotReply(_Message, frozen=True, tag=7):
@@ -261,7 +263,7 @@ class MembersAre(_Message, frozen=True, tag=15):
     closing: bool = False
     """Whether the sender is closing. It sends this message again when it begins to."""
     roster: NodeIds = {}
-    """See `raft.roster`. The sender sends this message again when that grows."""
+    """See `raft.roster`. The sender sends this message again when its roster grows."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""
@@ -319,7 +321,7 @@ class MembersRequest(_Message, frozen=True, tag=18):
 
     request_id: Number
     padding: bytes = b""
-    """Ignored. It gives the message its size in a trial (see `raft.slow_links`)."""
+    """Ignored. It gives the message its size in a speed test (see `raft.slow_links`)."""
 
 
 class MembersReply(_Message, frozen=True, tag=19):
@@ -351,8 +353,8 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Which history a node has, and how recent its list of members is."""
 
     origin: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
-    """A hash of `DictCopy.origin`, which tells apart two clusters that were founded at the same addresses. Empty if the
-    node has no origin yet, or runs a release before 0.8.0."""
+    """A hash of `DictCopy.origin`, which distinguishes two clusters that were created at the same addresses. Empty if
+    the node has no origin yet, or runs a release before 0.8.0."""
     members_index: Number = 0
     """The index of the last configuration that the node knows to be committed."""
     level: Number = 0
@@ -390,7 +392,8 @@ class LinksAre(_Message, frozen=True, tag=20):
     refused: Annotated[dict[Name, Processes], msgspec.Meta(max_length=MEMBERS_MAX)]
     """The processes that the sender has refused because their member was already connected, by address."""
     level_hold: Why = ""
-    """For releases before 0.7.0, which lack `level_holds`: why the sender holds the highest level that both know."""
+    """For releases before 0.7.0, which lack `level_holds`: why the sender keeps the cluster from rising to the highest
+    level that both know."""
     acknowledged: Annotated[dict[Name, Acknowledged], msgspec.Meta(max_length=2 * MEMBERS_MAX)] = {}
     """What members had stored when their last connection ended, by node id (see `raft.addresses`)."""
     closing: Annotated[dict[Name, Name], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
@@ -398,7 +401,8 @@ class LinksAre(_Message, frozen=True, tag=20):
     max_dict_bytes: Number = 0
     """How large a dict the sender can hold, or 0 if it has no limit (see `node.size_limit`)."""
     level_holds: Annotated[dict[Number, Why], msgspec.Meta(max_length=64)] = {}
-    """The feature levels that the sender holds. Each has the reason, as a sentence without its subject."""
+    """The feature levels that the sender keeps the cluster from rising to. Each has the reason, as a sentence without
+    its subject."""
 
 
 class Archived(_Message, frozen=True, tag=21):
@@ -412,7 +416,7 @@ class Archived(_Message, frozen=True, tag=21):
     """The entries after this one may still have to be uploaded."""
 
 
-TRIAL_BYTES = 256 * 1024
+SPEED_TEST_BYTES = 256 * 1024
 
 
 class TryLinks(_Message, frozen=True, tag=22):
@@ -420,7 +424,7 @@ class TryLinks(_Message, frozen=True, tag=22):
     seconds (see `raft.slow_links`). Releases before 0.7.0 don't know this message."""
 
     request_id: Number
-    size: Annotated[int, msgspec.Meta(ge=0, le=TRIAL_BYTES)]
+    size: Annotated[int, msgspec.Meta(ge=0, le=SPEED_TEST_BYTES)]
     within: Seconds
 
 

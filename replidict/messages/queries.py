@@ -1,6 +1,7 @@
-"""Queries: the reads that a process sends to its node if it doesn't have the keys. All keys are full keys.
+"""Queries: the reads that a process sends to its node if it doesn't have the keys. Keys include the prefix of their
+sub-dict.
 
-`calls.answers` answers them, and the docstrings name the fields of the `Answer`.
+`calls.answers` answers them. Each docstring here names the fields of `effects.Answer` that hold the result.
 """
 
 from __future__ import annotations

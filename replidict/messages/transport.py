@@ -1,4 +1,4 @@
-"""What Raft sends its messages through: PySyncObj's `Transport`, which names each peer by a `Node`.
+"""Re-exports PySyncObj's `Transport`, through which Raft sends its messages, and `Node`, which identifies a peer.
 
 `transport/` implements it with sockets, and the simulator without.
 """

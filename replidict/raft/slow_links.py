@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
-from replidict.messages.peer_messages import TRIAL_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
+from replidict.messages.peer_messages import SPEED_TEST_BYTES, LinksTried, MembersReply, MembersRequest, TryLinks
 from replidict.raft.outbox import Outbox
 from replidict.raft.peer import Peer
 from replidict.raft.state import QuorumRounds, RaftState
@@ -56,7 +56,7 @@ FIRST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
 """The longest pause between two speed tests, in seconds."""
 
-TRIAL_LEVEL = 7
+SPEED_TEST_LEVEL = 7
 """The feature level of the first release that knows `TryLinks`."""
 
 
@@ -180,10 +180,10 @@ class SlowLinks:
         """Ask each voter to show that it can send a majority as many bytes as the leader has had in flight to it,
         `FASTER` times as fast as the leader (rule 3). The results go into `slowdown.passed`."""
         for peer in self._other_voters():
-            if peer.release is None or peer.release.level < TRIAL_LEVEL:
+            if peer.release is None or peer.release.level < SPEED_TEST_LEVEL:
                 continue  # its release doesn't know tests
             in_flight = slowdown.most_in_flight[peer.address]
-            size = min(in_flight, TRIAL_BYTES)
+            size = min(in_flight, SPEED_TEST_BYTES)
             time_for_all_bytes = self.majority_wait / FASTER
             within = time_for_all_bytes * size / in_flight  # a smaller test gets less time, in proportion
             on_reply = partial(self._on_tried, slowdown, peer.address)

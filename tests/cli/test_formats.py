@@ -130,7 +130,7 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ('{"a": 1,\n "b" 2}', "line 2: Expecting ':' delimiter: '2}'"),
         ('{"a": 1}\n[2]', "line 2: \\[2\\] is not a JSON object"),
         ('{"a": ' + "[" * 100_000, "line 1: it is nested too deeply"),
-        ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't keep the part at .*: it is nested more than"),
+        ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't store the part at .*: it is nested more than"),
         ("a: 1\nb: 2", "this looks like YAML, .*line 1"),
         ('[{"a": 1}]', "it is a JSON list"),
         ('\n// settings\n{"a": 1}', "line 2: '// settings' is a comment"),

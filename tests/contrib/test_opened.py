@@ -129,7 +129,7 @@ def test_without_pickle_the_error_says_what_to_do(cache: Callable[..., Any], tmp
     session id."""
     plain = cache(tmp_path)
     for store in (plain.set, plain.add, lambda key, value: plain.set_many({key: value})):
-        with pytest.raises(EncodingError, match=r"^can't keep this: object.* allow pickles: .*pickle.*True\W$"):
+        with pytest.raises(EncodingError, match=r"^can't store this value: object.* allow pickles: .*pickle.*True\W$"):
             store("session", object())
     assert plain.get("session") is None
 

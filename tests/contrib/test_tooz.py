@@ -243,5 +243,5 @@ def test_errors_are_those_of_tooz(start: Start, tmp_path: Path) -> None:
         start(b"a", f"replidict://{tmp_path}/other?timeout=-1")
     here = start(b"a")
     here.create_group(b"group").get()
-    with pytest.raises(coordination.SerializationError, match="can't keep"):
+    with pytest.raises(coordination.SerializationError, match="can't store"):
         here.join_group(b"group", {"object": object()}).get()

@@ -156,7 +156,7 @@ Point = namedtuple("Point", "x y")
         ([{1: {Point(1, 2)}}], ["at [0][1][0]", "Point"]),
         ({"a": {(1, Colour.RED): 2}}, ["at ['a']<key 0>[1]", "Colour"]),
         ({7**20_000: object()}, ["at [<an int of 56,148 bits>]", "object"]),
-        (object(), ["object is not among the types kept", "codec of your own"]),
+        (object(), ["object is not among the supported types", "codec of your own"]),
         (1j, ["complex"]),
         (memoryview(b""), ["memoryview"]),
         (range(3), ["range"]),

@@ -132,7 +132,7 @@ def test_a_chunk_lies_within_its_file() -> None:
     """A chunk of a snapshot that extends beyond the end of the file is refused."""
     chunk = peer_messages.SnapshotChunk(1, 2, 1, "id", 10, b"", 8, b"xy")
     assert peer_messages.decode(peer_messages.encode(chunk)) == chunk
-    with pytest.raises(ValueError, match="a chunk up to 11 of a file of 10 bytes"):
+    with pytest.raises(ValueError, match="a chunk ends at byte 11 of a file of 10 bytes"):
         peer_messages.SnapshotChunk(1, 2, 1, "id", 10, b"", 9, b"xy")
 
 

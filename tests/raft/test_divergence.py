@@ -44,5 +44,5 @@ def test_a_second_founding_is_noticed(tmp_path, own_level, level, keys):
     with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
         found(member, own_level, "first", "ab")
         found(leader, level, "second", keys)
-        with pytest.raises(StorageError, match="founded anew"):
+        with pytest.raises(StorageError, match="another cluster that was created"):
             send_snapshot(leader, member)

@@ -124,7 +124,7 @@ def test_an_unknown_level_stops_the_node() -> None:
     """If a release doesn't know the new level, the error says what to do, and nothing of the entry is applied."""
     machine = StateMachine(DEFAULT_CODEC)
     with pytest.raises(
-        StorageError, match=rf"level {LEVEL + 1}.*this release of replidict knows {LEVEL}.*Upgrade replidict"
+        StorageError, match=rf"level {LEVEL + 1}.*of replidict supports only {LEVEL}.*Upgrade replidict"
     ):
         machine.apply(1, cmd.encode(cmd.RaiseLevel(LEVEL + 1)))
     assert (machine.applied_index, machine.level) == (0, 1)

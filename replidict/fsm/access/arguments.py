@@ -1,10 +1,12 @@
-"""The limits on the arguments of a token's operations.
+"""Checks the arguments of the operations that the holder of an access token sends.
 
 The state machine relies on programs to check their arguments, but a token's holder may not have done so. A field that
 is not in `_RANGES` or `_LENGTHS` gets the default limits.
 """
 
 from __future__ import annotations
+
+from typing import Any
 
 from replidict.fsm import commands as cmd
 from replidict.fsm.coordination import PIECE
@@ -40,26 +42,29 @@ _LENGTHS = {
 
 
 def check_arguments(part: cmd.Part) -> None:
-    """Raise `Malformed` if an operation has an argument that is not one that this package would send."""
-    for write in part.writes if isinstance(part, cmd.Transact) else ():
-        if type(write) is cmd.Expiring and type(write.operation) is not cmd.Put:
-            raise Malformed("a write within a transaction can't have a condition of its own")
+    """Raise `Malformed` if an operation has an argument that this package would never send."""
+    if isinstance(part, cmd.Transact):
+        for write in part.writes:
+            if type(write) is cmd.Expiring and type(write.operation) is not cmd.Put:
+                raise Malformed("a write within a transaction can't have a condition of its own")
     for field in part.__struct_fields__:
         value = getattr(part, field)
-        if type(value) is int:
-            is_valid = value in _RANGES.get(field, _NUMBERS)
-            if field == "rest_ms" and isinstance(part, cmd.GiveBackJob):
-                is_valid = is_valid or value == UNSEEN
-            elif field == "number" and isinstance(part, cmd.ImportJob):
-                is_valid = 0 < value < 10**DIGITS
-        elif type(value) is str:
-            # The node limits the prefix to clear, as it does a key.
-            is_valid = len(value) in _LENGTHS.get(field, _TEXTS) or type(part) is cmd.DeletePrefix
-        elif type(value) is list:
-            is_valid = len(value) in _LENGTHS.get(field, _LISTS)
-            if value and type(value[0]) is str:
-                is_valid = is_valid and all(len(text) in _LENGTHS["prefix"] for text in value)
-        else:
-            continue
-        if not is_valid:
+        if type(value) in (int, str, list) and not _is_within_limits(part, field, value):
             raise Malformed(f"the {field} of {type(part).__name__} is outside the limits for a token")
+
+
+def _is_within_limits(part: cmd.Part, field: str, value: int | str | list[Any]) -> bool:
+    """Whether this value of one of the operation's fields is allowed."""
+    if isinstance(value, int):
+        if field == "number" and isinstance(part, cmd.ImportJob):
+            return 0 < value < 10**DIGITS
+        if field == "rest_ms" and isinstance(part, cmd.GiveBackJob) and value == UNSEEN:
+            return True
+        return value in _RANGES.get(field, _NUMBERS)
+    if isinstance(value, str):
+        # The node limits the prefix to clear, as it does a key.
+        return len(value) in _LENGTHS.get(field, _TEXTS) or type(part) is cmd.DeletePrefix
+    if len(value) not in _LENGTHS.get(field, _LISTS):
+        return False
+    is_list_of_str = bool(value) and type(value[0]) is str
+    return not is_list_of_str or all(len(text) in _LENGTHS["prefix"] for text in value)

@@ -3,12 +3,12 @@
 Rules:
 
 1. An operation is refused whole, and the other operations of its batch are not affected.
-2. A lease belongs to the token that has opened it, and a request belongs to its lease. To a token, the sessions, leases
-   and requests of others don't exist, except that their numbers are taken.
-3. Whatever a token can make the state keep, besides keys and values, has a limit. Every node must use the same limits,
-   so changing one needs a new feature level.
-4. A token chooses the ids of its leases and requests, so it can make each lookup pass thousands of others in a hash
-   table. Loops over its ids are therefore `paced`.
+2. A lease belongs to the token that has opened it, and a request belongs to its lease. A token can't see or use the
+   sessions, leases and requests of others, and can't reuse their ids.
+3. Apart from keys and values, everything that a token can add to the state has a limit. Every node must use the same
+   limits, so changing one needs a new feature level.
+4. A token chooses the ids of its leases and requests, so it can make thousands of them collide in a hash table. Loops
+   over its ids are therefore `paced`.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ LEASES_END_WITHIN = 10_000
 TOO_MANY_RESULTS = "NotCommitted: the writes sent with this one have returned too much data, so try again"
 
 _NO_CHANGE = cmd.Remove(encode_key(None), 0)
-"""The write with which a process waits for its earlier ones. No value has the revision 0."""
+"""A write that a process sends only to wait for its earlier writes. It does nothing: no value has the revision 0."""
 
 _Ranges = list[tuple[KeyRange, int, int]]
 
@@ -88,24 +88,32 @@ def result_bytes(results: Iterable[Any]) -> int:
 def _size_of(result: Any) -> int:
     if type(result) is bytes:
         return 32 + len(result)
-    return 32 + result_bytes(result) if type(result) is list else 256 if type(result) is str else 32
+    if type(result) is list:
+        return 32 + result_bytes(result)
+    return 256 if type(result) is str else 32
 
 
 def as_seen_by(access: Access, keys: KeyMap, ranges: _Ranges) -> _Ranges:
-    """Take the ranges that a token's transaction has read, which lack the keys that it may not read. Return ranges that
-    are unchanged if, and only if, what it may read of them is."""
-    if all(access.may_read(whole.prefix) for whole, _, _ in ranges):
+    """Return the ranges that the state machine should check for a token's transaction, in place of `ranges`.
+
+    The token has seen only those keys of a range that it may read, so its counts don't match the whole range. Unless it
+    may read all of them, the visible parts are checked here. The result is then empty if they are unchanged, and is
+    otherwise a range whose check always fails.
+    """
+    if all(access.may_read(key_range.prefix) for key_range, _, _ in ranges):
         return ranges
-    parts = []
-    for whole, _, _ in ranges:
+    visible_parts = []
+    for key_range, _, _ in ranges:
         keep_alive()  # a token may have a thousand prefixes
-        parts.append([whole._replace(prefix=prefix) for prefix in access.visible(whole.prefix)])
-    summaries = iter(summaries_in(keys, [*chain.from_iterable(parts)]))
-    for (_, count, newest), its_parts in zip(ranges, parts, strict=True):
+        visible_parts.append([key_range._replace(prefix=prefix) for prefix in access.visible(key_range.prefix)])
+    summaries = iter(summaries_in(keys, [*chain.from_iterable(visible_parts)]))
+    for (_, count_read, revision_read), parts in zip(ranges, visible_parts, strict=True):
         keep_alive()
-        found = [*islice(summaries, len(its_parts))]
-        if (sum(each for each, _ in found), max((each for _, each in found), default=0)) != (count, newest):
-            return [(KeyRange("", behind=""), 1, 0)]  # an empty range never has a key
+        of_parts = [*islice(summaries, len(parts))]
+        count_now = sum(count for count, _ in of_parts)
+        revision_now = max((revision for _, revision in of_parts), default=0)
+        if (count_now, revision_now) != (count_read, revision_read):
+            return [(KeyRange("", behind=""), 1, 0)]  # expects one key in an empty range
     return []
 
 
@@ -155,8 +163,11 @@ class TokenGuard:
         return self._coordination.leases.owner(lease) == self.token.id
 
     def _owns_what_is_named(self, part: Any) -> bool:
-        """Check the session, lease and request of an operation (rule 2). Returns False if it only ends something that
-        belongs to others."""
+        """Check that the session, lease and request that an operation names belong to this token.
+
+        Returns False if the operation would only end another program's session or request, so that it is skipped. Any
+        other use of what belongs to others raises `LeaseLost` or `AccessDenied`.
+        """
         coordination = self._coordination
         traits: Traits = part.traits
         if "session" in traits.uses and coordination.tokens.owners.get(part.session) != self.token.id:
@@ -169,29 +180,38 @@ class TokenGuard:
                 raise self._denied(f"may not use the lease {lease}, which belongs to another program")
         if "request" not in traits.uses:
             return True
-        request, name = cmd.request_of(part)
-        if lease is not None and name is not None and coordination.locks.requests_of(lease).get(request, name) != name:
-            raise self._denied(f"may not use the request {request} for two locks")
-        if (its_lease := lease_of(coordination, request, name)) is None or self._owns(its_lease):
+
+        request, lock_name = cmd.request_of(part)
+        if lease is not None and lock_name is not None:
+            earlier_lock = coordination.locks.requests_of(lease).get(request)
+            if earlier_lock not in (None, lock_name):
+                raise self._denied(f"may not use the request {request} for two locks")
+        lease_of_request = lease_of(coordination, request, lock_name)
+        if lease_of_request is None or self._owns(lease_of_request):
             return True
         if "request" in traits.opens or traits.is_write:
             raise self._denied(f"may not use the request {request}, which belongs to another program")
         return False
 
     def _check_limits(self, part: Any) -> None:
-        """Refuse what would exceed a limit (rule 3)."""
+        """Raise `AccessDenied` if the operation would give the token too many leases, requests, queues or streams, or
+        would add up too many huge numbers."""
         traits: Traits = part.traits
         if "lease" in traits.opens:
             self._count_lease(part.lease)
         if "request" in traits.opens:
-            self._count_request(part.name + part.holder + part.info if isinstance(part, cmd.Acquire) else "")
+            stored_text = part.name + part.holder + part.info if isinstance(part, cmd.Acquire) else ""
+            self._count_request(stored_text)
         if "series" in traits.opens:
             for prefix in cmd.names_touched(part, "entries"):
                 self._count_series(prefix)
         if isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
             self._count_sums(self._bytes_of_sums(part))
-        elif isinstance(part, cmd.Increment) and (stored := self._keys.items.get(canonical_key(part.key))) is not None:
-            self._count_sums(len(stored.value))  # it is decoded even if the increment fails, and so returns little
+        elif isinstance(part, cmd.Increment):
+            # A failed increment has a small result, but still decodes the stored value. So count that value.
+            stored = self._keys.items.get(canonical_key(part.key))
+            if stored is not None:
+                self._count_sums(len(stored.value))
 
     def _count_lease(self, lease: int) -> None:
         leases = self._coordination.leases
@@ -199,7 +219,8 @@ class TokenGuard:
             raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
 
     def _count_request(self, text: str) -> None:
-        if (requests := self._requests + self._new_requests) >= REQUESTS_MAX:
+        requests = self._requests + self._new_requests
+        if requests >= REQUESTS_MAX:
             raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
         if requests >= LONG_REQUESTS_MAX and len(text.encode()) > SHORT_REQUEST_BYTES:
             raise self._denied(f"holds or awaits {requests:,} locks and jobs, so use a shorter name and info")
@@ -219,39 +240,43 @@ class TokenGuard:
                 raise self._denied("may not add up so many huge numbers at a time")
 
     def _bytes_of_sums(self, transaction: cmd.Transact) -> int:
-        """Return how large the sums of a transaction may be. Each is a new value, however short its increment is."""
-        sizes: dict[Hashable, int] = {}
+        """Return an upper bound for the total size of the sums that a transaction's increments compute. A sum is as
+        large as the largest number that its key has had, however small the increment is."""
+        largest: dict[Hashable, int] = {}  # the size of each key's largest value so far
         total = 0
         for write in paced(transaction.writes):
             for key in map(canonical_key, write.named_keys()):
-                stored = self._keys.items.get(key)
-                given = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()
-                sizes[key] = max(sizes.get(key, 0 if stored is None else len(stored.value)), 0, *map(len, given))
-                total += sizes[key] if isinstance(write, cmd.Increment) else 0
+                if key not in largest:
+                    stored = self._keys.items.get(key)
+                    largest[key] = 0 if stored is None else len(stored.value)
+                values = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()
+                largest[key] = max([largest[key], *map(len, values)])
+                if isinstance(write, cmd.Increment):
+                    total += largest[key]
         return total
 
     @cached_property
     def _requests(self) -> int:
-        """How many requests the token had before this batch made its first. While the whole dict has few, their number
-        is used instead."""
+        """How many requests the token had before this batch. If all programs together are far below the limits, this is
+        their total instead, which is quicker to get."""
         locks = self._coordination.locks
         queues = self._coordination.queues
-        if (total := locks.holders + locks.waiters + len(queues.held) + len(queues.waiting)) < min(
-            REQUESTS_MAX, LONG_REQUESTS_MAX
-        ) // 10:
+        total = locks.holders + locks.waiters + len(queues.held) + len(queues.waiting)
+        if total < min(REQUESTS_MAX, LONG_REQUESTS_MAX) // 10:
             return total
         leases = self._coordination.leases.of_token.get(self.token.id, ())
         return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in paced(leases))
 
     @cached_property
     def _series(self) -> int:
-        """How many queues and streams the token could write before this batch created its first."""
+        """How many queues and streams existed under the token's writable prefixes before this batch."""
         return sum(prefix.startswith(self._access.write) for prefix in paced(self._coordination.queues.series))
 
     def _narrowed(self, operation: Any) -> Any:
         """Remove the leases of others from an operation, and the keys that the token may not read from its ranges."""
         if "leases" in operation.traits.uses:
-            return replace(operation, leases=[*dict.fromkeys(filter(self._owns, paced(operation.leases)))])
+            own_leases = filter(self._owns, paced(operation.leases))
+            return replace(operation, leases=[*dict.fromkeys(own_leases)])
         if isinstance(operation, cmd.Fenced):
             return replace(operation, operation=self._narrowed(operation.operation))
         if isinstance(operation, cmd.TransactUnder) and operation.read_at != self._keys.revision:

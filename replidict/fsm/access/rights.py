@@ -1,4 +1,4 @@
-"""`Access` decides what a token may read and write. Operations, queries and requests describe themselves as `Touch`es.
+"""`Access` decides what a token may read and write. Each key, prefix, queue or lock that it checks is a `Touch`.
 
 Rules:
 
@@ -50,7 +50,7 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
             return False
         if kind == "lock" and isinstance(name, str) and name.startswith(TRANSACT_LOCK):
             name = _key_of_lock(name)
-            if name is not None and len(name) == LOCK_KEY_MAX:
+            if name is not None and len(name) == LOCK_KEY_MAX:  # the key may have been cut, so cut the prefixes too
                 prefixes = tuple(prefix[:LOCK_KEY_MAX] for prefix in prefixes)
         return name.startswith(prefixes) if isinstance(name, str) else "" in prefixes
 
@@ -70,12 +70,12 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         return "" in self.read or "" in self.write
 
     def visible(self, *prefixes: str) -> tuple[str, ...]:
-        """Return the prefixes of what the token may read under these, sorted. None begins with another."""
+        """Return the readable parts of these prefixes, as sorted prefixes that don't overlap."""
         inner = [each for each in self.read + self.write if each.startswith(prefixes)]
         return outermost([*filter(self.may_read, prefixes), *inner])
 
     def reads_nothing(self, prefix: str) -> str:
-        """Return the beginning of a message about a prefix of which nothing is `visible`."""
+        """Return the beginning of a message that says that the token may read no key with this prefix."""
         which = f" that begin with {brief(prefix)}" if prefix else ""
         return f"the token {self.name!r} may not read any keys{which}"
 
@@ -144,7 +144,10 @@ def redacted(message: str) -> str:
     def cut(found: re.Match[str]) -> str:
         is_no_key, quote, key = found.groups()
         shown = key[: key.find("/", 1, PREFIX_MAX) + 1]
-        return found[0] if is_no_key or len(key) - len(shown) < SECRET_MIN else f"{quote}{shown}...{quote}"
+        may_be_secret = len(key) - len(shown) >= SECRET_MIN
+        if is_no_key or not may_be_secret:
+            return found[0]
+        return f"{quote}{shown}...{quote}"
 
     return _NAMED.sub(cut, message)
 
@@ -173,7 +176,8 @@ _ESCAPED = {"\\": "\\", "'": "'", "n": "\n", "r": "\r", "t": "\t"}
 
 
 def _key_of_lock(name: str) -> str | None:
-    """Reverse `lock_of`, or return None if the key is not a str. Python's own parsers depend on warning filters."""
+    """Reverse `lock_of`, or return None if the key is not a str. This avoids `ast.literal_eval`, whose result depends
+    on the warning filters."""
     quoted = _QUOTED.fullmatch(name)
     if quoted is None:
         return None

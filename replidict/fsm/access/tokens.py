@@ -4,7 +4,8 @@ Rules:
 
 1. A token is in the table from the entry that creates it to the one that revokes it, or the `Tick` at which it expires.
 2. The table has a token's public id and its verifier, from which the token itself can't be computed.
-3. A restored dict has no sessions, but may still have their rows here. Such a row ends when its number is used again.
+3. A restored dict has no sessions, but may still have their rows here. Such a row is removed when its number is used
+   again.
 """
 
 from __future__ import annotations
@@ -105,7 +106,9 @@ class TokenTable:
     def expired(self) -> list[TokenRecord]:
         """Return the tokens whose deadline the clock has reached."""
         due = {number for _, number in self._clock.tokens.due(self._clock.now)}
-        return [self.by_id[each] for each in sorted(self._numbers) if self._numbers[each] in due] if due else []
+        if not due:
+            return []
+        return [self.by_id[token_id] for token_id in sorted(self._numbers) if self._numbers[token_id] in due]
 
     def add_session(self, session: int, token_id: str) -> None:
         """Record that a session belongs to a token."""
@@ -114,7 +117,7 @@ class TokenTable:
         self._dirty.add(f"{SESSION_ROW}:{session}")
 
     def forget_session(self, session: int) -> None:
-        """Forget whose a session was."""
+        """Forget which token a session belongs to, if any."""
         if (token_id := self.owners.pop(session, None)) is not None:
             del self.sessions[token_id][session]
             self._dirty.add(f"{SESSION_ROW}:{session}")

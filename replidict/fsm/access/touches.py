@@ -1,4 +1,4 @@
-"""What operations touch: the functions for `Traits.touches`."""
+"""Functions that list the keys, queues and locks that an operation reads or writes, for use as `Traits.touches`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Traits`: what an operation declares about itself, for all the code that handles operations without applying them."""
+"""`Traits`: facts about each kind of operation, for code that checks, counts or displays operations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Traits:
 
     opens: tuple[Literal["lease", "request", "series"], ...]
     """What the operation may create: its `lease`, its `request`, or the queues and streams that it touches. A token may
-    have only so many of each, and a partial copy is told what becomes of its leases and requests."""
+    have only so many of each, and a partial copy is sent the state of its leases and requests."""
 
     is_write: bool
     """Whether the operation is a program's change to keys, jobs or tokens, which `fail_next` can make fail. False if it
@@ -43,4 +43,5 @@ class Traits:
     """Whether the operation stores its `error` with a job. A full dict shortens the text."""
 
     work: int | Callable[[Any], int] = PLAIN_WORK
-    """How long the operation may take (see the module `work`). A number is raised to the count of its named keys."""
+    """How long the operation may take (see the module `work`). A number is a minimum: the count of the operation's
+    named keys is used if that is higher."""

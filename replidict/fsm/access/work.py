@@ -9,8 +9,8 @@ from replidict.fsm.access.touches import OTHER_KEY_MAX
 from replidict.runtime.long_work import paced
 
 BATCH_WORK = 6000
-"""How much `work_of` the writes of one batch may have. The unit is one key of an `Update`. A full batch takes a small
-part of an election timeout."""
+"""The maximum total `work_of` of the writes in one batch. The unit is one key of an `Update`. A full batch takes a
+small part of an election timeout."""
 
 TOO_MUCH_WORK = (
     f"with a token, one transaction may read and write at most {BATCH_WORK:,} keys, or fewer if they have a ttl or are "
@@ -37,8 +37,8 @@ def count_keys(keys: Collection[bytes]) -> int:
 
 
 def weight_of(key: bytes) -> int:
-    """Return how many keys an encoded key counts as. Python code has to take a float or an extension apart, so those
-    count as several."""
+    """Return how many keys an encoded key counts as. Floats and MessagePack extensions, such as tuples, are decoded by
+    slow Python code, so they count as several."""
     return 1 + min(len(key), OTHER_KEY_MAX) // 2 if key and key[0] not in _QUICK_HEADS else 1
 
 

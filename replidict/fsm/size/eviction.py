@@ -7,7 +7,7 @@ Rules:
 2. Victims are chosen before the operation, and removed in its revision, just before it stores its first key. So an
    operation that is refused, or whose conditions are not met, evicts nothing. Its own keys are never victims.
 3. One log entry evicts `PIECE` keys at most, and one more for each key that it writes. If that is not enough, the quota
-   is *draining*: the leader appends `Tick` entries, each of which evicts another piece.
+   is *draining*: the leader appends `Tick` entries, each of which evicts up to that many more.
 4. A token's operation evicts, or starts the draining, only if the token may write the quota's whole prefix.
 """
 
@@ -39,7 +39,7 @@ class Evictor:
 
     def __init__(self, keys: KeyMap) -> None:
         self._keys = keys
-        self._budget = 0  # how many more keys the entry after `_budget_index` may evict (rule 3)
+        self._budget = 0  # how many more keys the entry after `_budget_index` may evict
         self._budget_index = -1
 
     def load(self, rows: Mapping[str, bytes]) -> None:
@@ -104,23 +104,26 @@ class Evictor:
         return old is not None
 
     def drain(self, table: QuotaTable) -> None:
-        """Evict the next piece, for a `Tick`."""
+        """For a `Tick`: evict more keys from the quotas that are still exceeded, as far as one log entry may."""
         for prefix in sorted(self._keys.coordination.draining):
             self._shrink(table, table.accounts[prefix])
             if not self._budget:
                 return
 
     def _shrink(self, table: QuotaTable, account: Account) -> None:
+        """Evict keys until a quota is met, as far as the budget allows. If that is not enough, mark it as draining."""
         excess = min(account.used_bytes - account.row.max_bytes, account.evictable_bytes)
         victims, freed = self._choose(table, account, excess, (), 0)
         self.evict([(account, victims, freed, freed < excess)], self._keys.revision)
         self._keys.show_evictions()
 
     def plan(self, table: QuotaTable, growth: KeyGrowth, access: Access | None) -> list[Eviction]:
-        """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` is its token's."""
+        """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` has the rights of the
+        token that has sent the operation, if any."""
         if len(growth) == 1:
             account = table.account_of(*growth)
-            return [only] if account and (only := self._make_room(table, account, growth, access)) else []
+            eviction = self._make_room(table, account, growth, access) if account else None
+            return [eviction] if eviction else []
         evictions = []
         for account, keys in table.split(growth).items():
             if account:
@@ -130,6 +133,8 @@ class Evictor:
         return evictions
 
     def _make_room(self, table: QuotaTable, account: Account, own: KeyGrowth, access: Access | None) -> Eviction | None:
+        """Return what to evict from one quota for an operation, or None if nothing. `own` is the growth of the
+        operation's keys in this quota. Raises `OverQuota` if they don't fit, unless they only get ttls."""
         row = account.row
         added, for_ttls = total_of(own)
         excess = account.used_bytes + added - row.max_bytes
@@ -140,8 +145,12 @@ class Evictor:
             # While `Tick` entries work off a backlog, a write only makes room for itself.
             needed = min(added, excess) if row.is_draining else excess
             victims, freed = self._choose(table, account, needed, own, len(own))
-            if freed >= excess or excess <= account.evictable_bytes - table.measure(own, self._keys.items)[1]:
-                return account, victims, freed, freed < excess
+            if freed >= excess:
+                return account, victims, freed, False
+            # `Tick` entries must evict the rest. Check that they can, without touching the operation's own keys.
+            _, own_evictable_bytes, _ = table.measure(own, self._keys.items)
+            if excess <= account.evictable_bytes - own_evictable_bytes:
+                return account, victims, freed, True
         if added > for_ttls:
             raise OverQuota(_why_refused(account, added, access, may_evict))
         return None
@@ -149,7 +158,8 @@ class Evictor:
     def _choose(
         self, table: QuotaTable, account: Account, needed: int, spared: Container[Hashable], written: int
     ) -> tuple[dict[Hashable, Item], int]:
-        """Return the oldest keys that free `needed` bytes, as far as the budget allows, and their size."""
+        """Return the oldest keys that free `needed` bytes, as far as the budget allows, and their size. The `spared`
+        keys are skipped. The budget grows by `written`, the number of keys that the operation writes."""
         if self._budget_index != self._keys.applied_index:
             self._budget_index = self._keys.applied_index
             self._budget = PIECE

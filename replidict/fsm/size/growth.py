@@ -51,14 +51,19 @@ def _growth_of_put(keys: KeyMap, key: Hashable, encoded: bytes, value: bytes) ->
     item = keys.items.get(key)
     if item is None:
         return _weigh_new_key(keys, key, encoded) + len(value), 0
-    return len(value) - len(item.value) - keys.weights.expiry * (item.position in keys.coordination.leases.expiring), 0
+    growth = len(value) - len(item.value)
+    if item.position in keys.coordination.leases.expiring:
+        growth -= keys.weights.expiry  # the key loses its ttl
+    return growth, 0
 
 
 def _weigh_new_key(keys: KeyMap, key: Hashable, encoded: bytes) -> int:
     """Return the size of a new key without its value. If it is named like an entry of a queue, it becomes a job."""
     size = keys.weights.key(compact_key(key, encoded))
     queues = keys.coordination.queues.indexes
-    return size + JOB_BYTES if queues and type(key) is str and key[:-DIGITS] in queues and is_numbered(key) else size
+    if queues and type(key) is str and key[:-DIGITS] in queues and is_numbered(key):
+        return size + JOB_BYTES
+    return size
 
 
 def total_of(growth: KeyGrowth) -> tuple[int, int]:
@@ -103,7 +108,8 @@ class Growth:
         """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""
         if isinstance(op, cmd.Dated):
             expires = op.ttl_ms is not None
-            if self._keys.has_ended(key := canonical_key(op.key), op.now_ms):
+            key = canonical_key(op.key)
+            if self._keys.has_ended(key, op.now_ms):
                 self._planned[key] = None
         match op:
             case cmd.Fenced():
@@ -118,11 +124,15 @@ class Growth:
             case cmd.Increment():
                 key = canonical_key(op.key)
                 item = self._keys.items[key] if self._present(key) else None
-                if isinstance(total := incremented(op, None if item is None else item.value), bytes):
-                    self._store(key, op.key, total, True if item is None and op.needs_time() else None)
+                total = incremented(op, None if item is None else item.value)
+                if isinstance(total, bytes):
+                    is_new_with_ttl = item is None and op.needs_time()
+                    self._store(key, op.key, total, True if is_new_with_ttl else None)
             case cmd.Expire():
-                if op.ttl_ms is not None and (cost := self._present(key := canonical_key(op.key))):
-                    self._planned[key] = cost._replace(expires=True)
+                if op.ttl_ms is not None:
+                    key = canonical_key(op.key)
+                    if cost := self._present(key):
+                        self._planned[key] = cost._replace(expires=True)
             case cmd.Append() | cmd.PutJob():
                 self._add_entry(op, None)
             case cmd.Transact():
@@ -133,19 +143,23 @@ class Growth:
     def _transact(self, op: cmd.Transact) -> None:
         steps = planned(op, self._keys.items)
         if isinstance(steps, bytes):
-            return
-        for key, encoded, value, expiring, keeps in paced(steps):
+            return  # an increment fails, so nothing is written
+        for key, encoded, value, expiring, keep_expiry in paced(steps):
             if value is None:
                 self._planned[key] = None
+            elif keep_expiry:
+                self._store(key, encoded, value, None)
             else:
-                self._store(key, encoded, value, None if keeps else expiring is not None and _expires(expiring))
+                self._store(key, encoded, value, expiring is not None and _expires(expiring))
         self._add_entries(write for write in paced(op.writes) if isinstance(write, EntryWrite))
 
     def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
-        removals = PIECE  # as in `queue_operations.add_entries`
+        """Record the jobs and stream entries that a transaction adds or imports."""
+        removals_left = PIECE  # as in `queue_operations.add_entries`
         for write in writes:
             if isinstance(write, cmd.Enqueue):
-                removals -= max(self._add_entry(write.operation, removals + 1) - 1, 0)
+                removed = self._add_entry(write.operation, removals_left + 1)
+                removals_left -= max(removed - 1, 0)
                 continue
             key = key_of(write.prefix, write.number)
             item = self._keys.items.get(key)
@@ -161,17 +175,18 @@ class Growth:
         unique = op.unique if isinstance(op, cmd.PutUniqueJob) else None
         if unique is not None:
             named = self._queues.named(op.prefix, unique)
-            if (op.prefix, unique) in self._names or (named is not None and self._present(key_of(op.prefix, named))):
-                return 0
+            is_queued = named is not None and self._present(key_of(op.prefix, named))
+            if is_queued or (op.prefix, unique) in self._names:
+                return 0  # a job with this name exists, so none is added
             self._names.add((op.prefix, unique))
         series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
         number, key = next_entry(self._keys, op.prefix, series, self._planned)
         fixed = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
         self._planned[key] = _Cost(fixed, len(op.value), False)
         keep = op.keep if isinstance(op, cmd.Append) else None
-        self._series[op.prefix], beyond = series.with_last(number, keep, most_removed or number)
-        self._planned.update((key_of(op.prefix, each), None) for each in paced(beyond))
-        return len(beyond)
+        self._series[op.prefix], surplus = series.with_last(number, keep, most_removed or number)
+        self._planned.update((key_of(op.prefix, each), None) for each in paced(surplus))
+        return len(surplus)
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:
         """Record a new value. If `expires` is None, the key keeps its ttl or lease."""

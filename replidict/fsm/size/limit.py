@@ -30,7 +30,7 @@ MOST_GROWTH = 256
 """No command adds more than this to the size for each of its own bytes."""
 
 LEAST_MARGIN = 1024 * 1024
-"""The margin (rule 3) is an eighth of the limit, but at least this many bytes."""
+"""Ttls and the errors of jobs may exceed the limit by a margin: an eighth of it, but at least this many bytes."""
 
 SHORT_ERROR = 80
 """How many characters of a job's error are kept beyond the margin."""
@@ -62,7 +62,9 @@ class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
             return msgspec.structs.replace(op, error=error[:SHORT_ERROR])
         added, for_ttls = total_of(growth)
         added -= freed
-        if added > 0 and size + added > (self.bytes if added > for_ttls else self.with_margin) and may_write(op):
+        only_adds_ttls = added <= for_ttls
+        limit = self.with_margin if only_adds_ttls else self.bytes
+        if added > 0 and size + added > limit and may_write(op):
             raise DictFull(f"it has {size:,} of at most {self.bytes:,} bytes, and can't take {added:,} more")
         return op
 

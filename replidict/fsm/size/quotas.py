@@ -1,4 +1,4 @@
-"""The quotas of a dict, and what counts towards each. `eviction` enforces them.
+"""The quotas of a dict, which limit the size of the keys under a prefix. `eviction` enforces them.
 
 Rules:
 
@@ -39,7 +39,7 @@ QUOTA_ROW = "quota:"
 """How the name of a quota's row begins. The prefix follows."""
 
 IDS_LEVEL = 7
-"""The feature level of rule 5."""
+"""From this feature level on, a key that ends in a long id is not mistaken for an entry, and so may be evicted."""
 
 _START_OF_ID = re.compile(r"([0-9]|[0-9a-fA-F]{16})\Z")
 
@@ -101,12 +101,12 @@ class QuotaTable:
     def __init__(self, accounts: Iterable[Account], coordination: CoordinationState, level: int) -> None:
         self.accounts = {account.prefix: account for account in accounts}
         self.make_room: Callable[[], None] | None = None
-        """Evicts keys for the current operation. It is called once, when that begins to change keys."""
+        """Evicts keys for the current operation. It is called once, just before the operation changes its first key."""
         self._expiring = coordination.leases.expiring
         self._jobs = coordination.queues.jobs
         self._weigh_key, self._expiry_bytes = weights_at(level)
         self._evicts_ids = level >= IDS_LEVEL
-        self._changing: dict[Hashable, None] = {}  # the keys that have been subtracted (rule 3)
+        self._changing: dict[Hashable, None] = {}  # the keys that `before_change` has subtracted
         # The edges cut the sorted keys into ranges, each of which has one owner.
         self._edges: list[str] = []
         self._owners: list[Account | None] = [None]
@@ -173,8 +173,10 @@ class QuotaTable:
             return {self.account_of(*keys): keys}
         if {*map(type, paced(keys))} == {str}:
             texts = cast("Collection[str]", keys)
-            if (at := bisect_right(self._edges, min(paced(texts)))) == bisect_right(self._edges, max(paced(texts))):
-                return {self._owners[at]: keys}
+            first_range = bisect_right(self._edges, min(paced(texts)))
+            last_range = bisect_right(self._edges, max(paced(texts)))
+            if first_range == last_range:
+                return {self._owners[first_range]: keys}
         groups: dict[Account | None, list[Hashable]] = defaultdict(list)
         for key in paced(keys):
             groups[self.account_of(key)].append(key)
@@ -186,8 +188,8 @@ class QuotaTable:
         return size + self._expiry_bytes if item.position in self._expiring else size
 
     def measure(self, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> tuple[list[Item], int, int]:
-        """For keys of one account, return the items that may be evicted (rule 4), their size, and the size of the
-        others, without jobs. Keys that don't exist are skipped."""
+        """For keys of one account, return the items that may be evicted, their size, and the size of the others,
+        without jobs. Keys that don't exist are skipped."""
         evictable = []
         size = 0
         protected = 0
@@ -202,12 +204,12 @@ class QuotaTable:
             if record is not None:
                 weight += self._expiry_bytes
             if (jobs and item.position in jobs) or (record and record.lease_id != NO_LEASE):
-                stays = True
+                is_protected = True
             elif record and record.wall_ms:
-                stays = False
+                is_protected = False  # an adapter has stored it, so its name says nothing
             else:
-                stays = SCHEDULES in key or (key[-DIGITS:].isdigit() and self._is_named_like_entry(key))
-            if stays:
+                is_protected = SCHEDULES in key or (key[-DIGITS:].isdigit() and self._is_named_like_entry(key))
+            if is_protected:
                 protected += weight
             else:
                 size += weight
@@ -218,20 +220,28 @@ class QuotaTable:
         return is_numbered(key) and not (self._evicts_ids and _ends_in_id(key))
 
     def take_over(self, old: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
-        """Move those of these keys to their accounts that had another account in the `old` table, or none."""
+        """Move each of these keys from its account in the `old` table, if any, to its account in this one."""
         for after, own in self.split(keys).items():
-            for before, moved in old.split(own).items() if old else [(None, own)]:
-                if before is after:
-                    continue
-                jobs = (self._jobs.get(items[key].position) for key in paced(moved if self._jobs else ()))
-                job_bytes = sum(JOB_BYTES + job.text_bytes for job in jobs if job)
-                if before is not None and self.accounts.get(before.prefix) is before:
-                    for key in paced(moved):
-                        self._subtract(before, items[key])
-                    before.used_bytes -= job_bytes
-                if after is not None:
-                    self._add(after, moved, items)
-                    after.used_bytes += job_bytes
+            by_old_account = old.split(own).items() if old else [(None, own)]
+            for before, moved in by_old_account:
+                if before is not after:
+                    self._move(moved, before, after, items)
+
+    def _move(
+        self, keys: Collection[Hashable], before: Account | None, after: Account | None, items: Mapping[Hashable, Item]
+    ) -> None:
+        """Move keys, with their jobs, from one account to another."""
+        job_bytes = 0
+        if self._jobs:
+            jobs = (self._jobs.get(items[key].position) for key in paced(keys))
+            job_bytes = sum(JOB_BYTES + job.text_bytes for job in jobs if job)
+        if before is not None and self.accounts.get(before.prefix) is before:  # that account is still in use
+            for key in paced(keys):
+                self._subtract(before, items[key])
+            before.used_bytes -= job_bytes
+        if after is not None:
+            self._add(after, keys, items)
+            after.used_bytes += job_bytes
 
     def before_change(self, key: Hashable, present: Item | None) -> None:
         """Subtract a key whose value, ttl or lease is about to change. `settle` adds it again."""
@@ -264,9 +274,10 @@ class QuotaTable:
 
     def resize_job(self, job: JobRecord, added: int, items: Mapping[Hashable, Item]) -> None:
         """Count a job that was added or removed, or whose error has changed."""
-        if account := self.account_of(key := key_of(job.prefix, job.number)):
+        key = key_of(job.prefix, job.number)
+        if account := self.account_of(key):
             account.used_bytes += added
-            if added > 0 and key in items and account.evictable.discard(items[key]):  # it was adopted (rule 4)
+            if added > 0 and key in items and account.evictable.discard(items[key]):  # jobs are never evicted
                 account.evictable_bytes -= self.weigh(items[key])
 
     def _add(self, account: Account, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:

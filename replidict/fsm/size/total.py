@@ -13,7 +13,7 @@ SERIES_BYTES = 500
 """The memory for a stream or queue."""
 
 INDEX_BYTES = 900
-"""The further memory for a queue."""
+"""The additional memory for a queue."""
 
 SERIES_FREE_BYTES = 1024 * 1024
 """Streams and queues outlive their entries, so only their total above this counts. An empty dict then normally has the

@@ -1,4 +1,4 @@
-"""What a key and a ttl add to the size of the dict at each feature level.
+"""How many bytes a key and a ttl add to the size of the dict, at each feature level.
 
 Every node must use the same weights, so changing them needs a new feature level.
 """
@@ -18,7 +18,7 @@ class Weights(NamedTuple):
     key: Callable[[StoredKey], int]
     """Returns the memory for a key and its value, apart from the value's content."""
     expiry: int
-    """The further memory for a key with a ttl or a lease."""
+    """The additional memory for a key with a ttl or a lease."""
 
     def weigh(self, items: Collection[Item]) -> int:
         """Return the memory for these keys and values."""

@@ -37,7 +37,7 @@ class WriteOrder:
             return
         for part in _in_order(items):
             last = self._runs[-1]
-            if last and _rank(part[0]) < _rank(last[-1]):
+            if last and _rank(part[0]) < _rank(last[-1]):  # these items don't all belong at the end
                 for item in part:
                     self._add(item)
             elif len(last) + len(part) <= RUN:
@@ -65,7 +65,7 @@ class WriteOrder:
         at = 0
         index = 0
         run = self._runs[0]
-        if not run or run[0] is not item:
+        if not run or run[0] is not item:  # the oldest item needs no search
             rank = _rank(item)
             at = bisect_right(self._bounds, rank)
             run = self._runs[at]
@@ -80,7 +80,7 @@ class WriteOrder:
         done = 0
         while done < len(items):
             count = min(len(items) - done, len(self._runs[0]))
-            if self._runs[0][count - 1] is not items[done + count - 1]:
+            if self._runs[0][count - 1] is not items[done + count - 1]:  # they are not simply the oldest
                 for item in paced(items[done:]):
                     self.discard(item)
                 return

@@ -200,10 +200,10 @@ def encode(value: Any, most: int = sys.maxsize, /) -> bytes:
     except _Refused as refused:
         raise EncodingError(str(refused)) from None
     except RecursionError as error:
-        raise EncodingError("can't keep this value: the caller's stack leaves no room to encode it") from error
+        raise EncodingError("can't store this value: the call stack is too deep to encode it") from error
     except (ValueError, OverflowError) as error:
         reraise_signal()
-        raise EncodingError(f"can't keep this value: {error}; store it in smaller parts") from error
+        raise EncodingError(f"can't store this value: {error}; store it in smaller parts") from error
 
 
 def encode_all(values: Sequence[Any], most: int = sys.maxsize, /) -> list[bytes]:
@@ -261,10 +261,10 @@ def encode_key(key: Any, /) -> bytes:
         data = encode(key)
     except EncodingError as error:
         text = str(error).replace(_INSTEAD, _INSTEAD_AS_KEY).replace(_WITH_TYPE, "")
-        for of_value, of_key in (("this value", "this"), ("this:", "this key:"), ("the part", "this key: the part")):
-            text = text.replace(f"keep {of_value}", f"keep {of_key}", 1)
+        text = text.replace("can't store this value", "can't store this key", 1)
+        text = text.replace("can't store the part", "can't store this key: the part", 1)
         if _is_of_cachetools(key):
-            text = f"can't keep the key {brief(key)}, because it is or contains a class of cachetools: {CACHETOOLS_KEY}"
+            text = f"can't store the key {brief(key)}, which is or contains a class of cachetools: {CACHETOOLS_KEY}"
         raise EncodingError(text) from error.__cause__
     if type(key) is not str:  # a str needs no check
         _check_key(key)
@@ -323,7 +323,8 @@ class _Refused(Exception):
 
     def __str__(self) -> str:
         path = "".join(self.path[:8]) + ("..." if len(self.path) > 8 else "")
-        return "can't keep " + (f"the part at {path}: " if path else "this: ") + self.reason
+        what = f"the part at {path}" if path else "this value"
+        return f"can't store {what}: {self.reason}"
 
 
 class _PartlyEncoded(msgspec.Struct):
@@ -347,6 +348,7 @@ class _PartlyEncoded(msgspec.Struct):
         if kind is list:
             native: Any = wired
         elif kind is dict:
+            # A MessagePack map can be used only if all keys are scalars, which `_wire` leaves as they are.
             if not all(one is other for one, other in zip(wired[::2], self.parts[::2], strict=True)):
                 return Ext(6, encode_large(wired))
             native = dict(zip(wired[::2], wired[1::2], strict=True))
@@ -379,7 +381,7 @@ def _wire(value: Any, most: int) -> Any:
                     stack.append(
                         _PartlyEncoded(kind, tuple(chain.from_iterable(part.items()) if kind is dict else part))
                     )
-                    break
+                    break  # convert the inner container first
                 else:
                     leaf = _wire_leaf(part, kind)
                     wired.append(leaf)
@@ -387,7 +389,7 @@ def _wire(value: Any, most: int) -> Any:
                         size += len(part if leaf is part else leaf.data)
                         if size > most:
                             raise Oversized(size)
-            else:
+            else:  # all parts of the top container are converted
                 stack.pop()
                 size += len(parts)
                 if size > most:
@@ -401,6 +403,8 @@ def _wire(value: Any, most: int) -> Any:
 
 
 def _wire_leaf(value: Any, kind: type) -> Any:
+    """Convert a value that is not a container: return it as it is if MessagePack supports it, or else as an
+    extension."""
     if kind is str:
         try:
             value.isascii() or value.encode()
@@ -423,6 +427,7 @@ def _clock(time: dt.time | dt.datetime) -> list[Any]:
 
 
 def _zone(time: dt.time | dt.datetime) -> Any:
+    """Return the encodable form of a time's tzinfo. Raises `_Refused` if it would not come back the same."""
     zone = time.tzinfo
     try:
         if zone is None:
@@ -493,7 +498,7 @@ _LEAVES: Final[dict[type, tuple[int, Callable[[Any], bytes]]]] = {
     bytearray: (13, bytes),
 }
 
-_TOO_DEEP: Final = f"it is nested more than {MAX_DEPTH} containers deep, or contains itself; store it flatter"
+_TOO_DEEP: Final = f"it is nested more than {MAX_DEPTH} containers deep, or contains itself; store it with less nesting"
 
 
 _WITH_TYPE: Final = ", or give type=... to sub(), queue(), stream() or t.sub()"
@@ -523,8 +528,9 @@ def conversion_of(kind: type) -> str | None:
 
 
 def _why_not(kind: type) -> str:
+    """Return why values of this type can't be stored, and what to do instead."""
     if (conversion := conversion_of(kind)) is not None:
-        return f"{_name(kind)} is not among the types kept; {conversion}"
+        return f"{_name(kind)} is not a supported type; {conversion}"
     if issubclass(kind, Enum):
         return f"{_name(kind)} is an Enum; store its `.value`{_WITH_TYPE}"
     for base in (bool, int, float, str, bytes, *_LEAVES, *_CONTAINERS):
@@ -533,7 +539,7 @@ def _why_not(kind: type) -> str:
                 f"{_name(kind)} is a subclass of {_name(base)}, and would come back as another type; "
                 f"convert it to {_name(base)} before storing it and back after reading it"
             ) + (_WITH_TYPE if hasattr(kind, "_fields") else "")
-    return f"{_name(kind)} is not among the types kept: {_INSTEAD}"
+    return f"{_name(kind)} is not among the supported types: {_INSTEAD}"
 
 
 def _name(kind: type) -> str:
@@ -635,7 +641,7 @@ def to_json(value: Any, max_bits: int | None = None) -> str:
         return value  # type: ignore[no-any-return]
     simple = msgspec.to_builtins(value)
     if type(simple) is kind:
-        raise TypeError(f"JSON has nothing for the type {kind.__name__}")
+        raise TypeError(f"JSON can't represent the type {kind.__name__}")
     return to_json(simple, max_bits)
 
 

@@ -49,7 +49,8 @@ _BUILT_IN: Final = [_label(number, DEFAULT_CODEC.encode(probe)) for number, prob
 
 
 def labelled(codec: Codec, is_fully_labelled: Callable[[], bool]) -> Codec:
-    """Return the codec through which a dict uses `codec`. `is_fully_labelled` asks the dict's copy (rule 4)."""
+    """Return the codec through which a dict uses `codec`. `is_fully_labelled` returns whether all values of custom
+    codecs in the dict have labels."""
     return codec if isinstance(codec, FaithfulCodec | LabelledCodec) else LabelledCodec(codec, is_fully_labelled)
 
 
@@ -77,7 +78,7 @@ class LabelledCodec:
         if label:
             if not self._can_read(label):
                 raise self._mismatch("another custom codec")
-        elif self._is_fully_labelled() and not self._can_read(_BUILT_IN[_parts(self._own_label())[0]], built_in=True):
+        elif self._is_fully_labelled() and not self._can_read_built_in():
             raise self._mismatch("the built-in codec")
         value = self._codec.decode(encoded)
         # Decoding the sample is not enough: any MessagePack codec does, but misreads a tuple or a `Decimal`.
@@ -85,8 +86,14 @@ class LabelledCodec:
             raise self._mismatch("the built-in codec")
         return value
 
+    def _can_read_built_in(self) -> bool:
+        """Whether this codec correctly decodes the built-in codec's sample of the probe that it uses itself."""
+        probe, _ = _parts(self._own_label())
+        return self._can_read(_BUILT_IN[probe], built_in=True)
+
     def _would_write(self, data: bytes) -> bool:
-        """Whether this codec stores the built-in codec's value of these bytes as the same bytes (rule 3)."""
+        """Whether this codec could have written these unlabelled bytes: it encodes the value that the built-in codec
+        reads from them as the same bytes."""
         try:
             return self._codec.encode(DEFAULT_CODEC.decode(data)) == data
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
@@ -102,6 +109,8 @@ class LabelledCodec:
         return self._label
 
     def _make_label(self) -> bytes:
+        """Return this codec's label, which has its bytes for the first of `PROBES` that gives a short and stable
+        sample."""
         for number, probe in enumerate(PROBES):
             try:
                 sample = self._codec.encode(probe)
@@ -115,7 +124,7 @@ class LabelledCodec:
         return _NO_SAMPLE
 
     def _can_read(self, label: bytes, *, built_in: bool = False) -> bool:
-        """Whether this codec may read a value with this label (rule 2)."""
+        """Whether this codec may read a value with this label: it must decode the label's sample correctly."""
         if label in self._readable or label == self._own_label():
             return True
         probe, sample = _parts(label)
@@ -133,7 +142,7 @@ class LabelledCodec:
 
 
 def _is_built_in(value: Any, data: bytes) -> bool:
-    """Whether the built-in codec encodes the value as these bytes (rule 3)."""
+    """Whether the built-in codec encodes the value as these bytes. Such a value needs no label."""
     try:
         return DEFAULT_CODEC.encode(value) == data
     except EncodingError:

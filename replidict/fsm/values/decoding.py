@@ -63,7 +63,7 @@ class _PartlyDecoded(Struct):
 _ARRAY = -1001
 _MAP = -1002
 _WHOLE = -1003
-_ENDED: Final = "it ends in the middle"
+_ENDED: Final = "the data is truncated"
 
 _SIZED: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bin and str: the size of the length field
 _FIXED: Final = {
@@ -89,17 +89,17 @@ def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
             raise NotEncoded(f"nested more than {most} containers deep")
         while len(top.parts) < top.count:
             at, value = _next(data, at, make, stack)
-            if stack[-1] is not top:
+            if stack[-1] is not top:  # a container has begun, so read its parts first
                 break
             top.parts.append(value)
-        else:
+        else:  # the top container is complete
             stack.pop()
             if stack:
                 stack[-1].parts.append(_close(top, at, make))
             elif at == len(data):
                 return top.parts[0]
             else:
-                raise NotEncoded("there is more behind it")
+                raise NotEncoded("extra bytes follow the value")
 
 
 def _close(top: _PartlyDecoded, at: int, make: Maker) -> Any:
@@ -121,13 +121,13 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
     if at >= len(data):
         raise NotEncoded(_ENDED)
     head = data[at]
-    if head < 0x80 or head >= 0xE0:
+    if head < 0x80 or head >= 0xE0:  # a small int
         end = at + 1
-    elif head < 0xA0:
+    elif head < 0xA0:  # a short map or array
         code, count = (_MAP, 2 * (head & 15)) if head < 0x90 else (_ARRAY, head & 15)
         stack.append(_PartlyDecoded(code, count))
         return at + 1, None
-    elif head < 0xC0:
+    elif head < 0xC0:  # a short str
         end = at + 1 + (head & 31)
     elif head in _FIXED:
         end = at + _FIXED[head]
@@ -147,6 +147,7 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
 
 
 def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
+    """Like `_next`, for an extension whose first byte is `head`."""
     if head in _FIXED_EXT:
         length = _FIXED_EXT[head]
         start = at + 2
@@ -179,7 +180,7 @@ def has_more_parts(data: bytes | bytearray, most: int) -> bool:
         return False
     for _ in paced(range(most)):
         head = data[at]
-        if head < 0xC0:
+        if head < 0xC0:  # a small int, or a short map, array or str
             at += 1 + (head & 31 if head >= 0xA0 else 0)
         elif width := _SIZED.get(head) or _EXT.get(head):
             at += 1 + width + (head in _EXT) + int.from_bytes(data[at + 1 : at + 1 + width], "big")
@@ -314,8 +315,11 @@ _open_map: Final = Decoder(dict[str, Raw]).decode
 
 
 def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
-    """Like `unpack`, but hash nothing but str, whose hashes are random, in a part of over `HASHED_MAX` bytes. Such a
-    set becomes a list. Such a dict with other keys, which JSON can't represent either, becomes `{None: None}`."""
+    """Like `unpack`, but safe from keys that were chosen to collide in a hash table.
+
+    In a part of over `HASHED_MAX` bytes, only str keys are hashed, because their hashes are random. A set of that size
+    becomes a list. A dict of that size with other keys, which JSON can't represent anyway, becomes `{None: None}`.
+    """
     if len(data) <= HASHED_MAX:
         return unpack(data)
     if depth > MAX_DEPTH:
@@ -325,9 +329,9 @@ def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
         return [unpack_unhashed(part, depth + 1) for part in _open_array(array)]
 
     head = memoryview(data)[0]
-    if 0x90 <= head < 0xA0 or head in (0xDC, 0xDD):
+    if 0x90 <= head < 0xA0 or head in (0xDC, 0xDD):  # an array
         return items(data)
-    if 0x80 <= head < 0x90 or head in (0xDE, 0xDF):
+    if 0x80 <= head < 0x90 or head in (0xDE, 0xDF):  # a map
         try:
             opened = _open_map(data)
         except ValidationError:
@@ -336,7 +340,8 @@ def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
     found = _decode_scalar(data)
     if type(found) is not Ext:
         return found
-    if 8 <= (code := found.code) <= 11:
+    code = found.code
+    if 8 <= code <= 11:
         raise ValueError("a time is too long")  # times are made of MessagePack, which could hide a map
     if code not in EXTENSIONS_OF_ITEMS:
         return build_leaf(code, bytes(found.data))
@@ -374,7 +379,7 @@ def _checked(items: Any) -> list[Any]:
 
 def _flat_extension(code: int, data: memoryview) -> Any:
     if code != 2:
-        raise ValueError(f"an extension of code {code} is where none belongs")
+        raise ValueError(f"unexpected extension with code {code}")
     return build_leaf(code, data)
 
 

@@ -62,6 +62,8 @@ def _no_extension(code: int, data: memoryview) -> Any:
 
 
 def _shallow(code: int, data: memoryview) -> Any:
+    """Decode an extension for the fast path of `canonical_key`: an int, a str, a Decimal, or a flat tuple, which
+    becomes its canonical key. Raises `_Nested` for anything else."""
     if code != 3:
         return build_leaf(code, data) if code in (1, 2, 7) else _no_extension(code, data)
     items = _leaves(data)
@@ -275,7 +277,7 @@ class _Comparables:
         self._huge: dict[_HugeNumber, int] = {}
 
     def bytes_of(self, data: bytes) -> bytes:
-        """Convert an encoded key or value. Raises `Malformed` if it is none."""
+        """Convert an encoded key or value. Raises `Malformed` if the bytes are invalid."""
         try:
             return fold(data, self, MAX_DEPTH if self._key else None)  # type: ignore[no-any-return]
         except NotEncoded as error:
@@ -337,6 +339,7 @@ def _has_zone(code: int, data: bytes) -> bool:
 
 
 def _scalar(value: Any, key: bool) -> bytes:
+    """Return the comparable bytes of a value that was decoded from an extension. `key` says whether it is in a key."""
     kind = type(value)
     if kind is int or kind is Decimal:
         return _number(value)
@@ -387,6 +390,8 @@ def _number(value: float | Decimal) -> bytes:
         value = int(value)
     if -(2**63) <= value < 2**64:
         return _pack(int(value))
+
+    # Strip the trailing zeros, many at a time, so that the result is the same as for an equal `Decimal`.
     digits = abs(value)
     zeros = 0
     step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
@@ -396,11 +401,12 @@ def _number(value: float | Decimal) -> bytes:
             step //= 2
         else:
             digits = shorter
-            zeros = zeros + step
+            zeros += step
     return _scaled(value < 0, digits, zeros)
 
 
 def _decimal(value: Decimal) -> bytes:
+    """Return the bytes of a `Decimal` for `_number`: those of the equal int or float, if there is one."""
     if value.is_nan():  # comparing a signaling NaN would raise an error
         raise _EqualsNothing
     if value.is_infinite():

@@ -138,10 +138,10 @@ def tags_that_keep_their_meaning() -> Replacements:
 def nothing_but_the_log_decides() -> Replacements:
     """The state depends on something other than the log (here: on whether the node has restarted), so nodes differ."""
 
-    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keeps: bool = False) -> int:
+    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keep_expiry: bool = False) -> int:
         if not self.items and self.revision > 20:
             self.next_position = 1
-        return original(self, key, encoded, value, keeps)
+        return original(self, key, encoded, value, keep_expiry)
 
     def restore(self: StateMachine, *arguments: Any, **options: Any) -> None:
         original_restore(self, *arguments, **options)

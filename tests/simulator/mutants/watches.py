@@ -109,8 +109,8 @@ def wake_who_waits() -> Replacements:
 def the_value_before() -> Replacements:
     """Changes lack the previous value."""
 
-    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keeps: bool = False) -> int:
-        revision = original(self, key, encoded, value, keeps)
+    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keep_expiry: bool = False) -> int:
+        revision = original(self, key, encoded, value, keep_expiry)
         self._events[-1] = msgspec.structs.replace(self._events[-1], previous=None)
         return revision
 
