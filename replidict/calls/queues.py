@@ -5,7 +5,7 @@ from __future__ import annotations
 from replidict.calls.answers import asking, before_write
 from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, StorageError, brief
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import PRIORITY_MAX, key_of, number_in
 from replidict.fsm.values.codec import decode_key, encode_key
 from replidict.local_copy.calls import Prepared, why_unanswered
@@ -68,9 +68,9 @@ def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[No
         last = (yield from asking(waiter, ReadEntries(prefix), seconds, linearizable=True)).count
         rows = (yield from asking(waiter, ReadEntries(prefix, limit=None, values=False), seconds)).rows
         numbers = [number_in(prefix, decode_key(row.key)) or 0 for row in rows]
-        for start in range(0, len(numbers) + 1, PIECE):
-            batch = numbers[start : start + PIECE]
-            is_last_batch = len(batch) < PIECE
+        for start in range(0, len(numbers) + 1, PER_ENTRY_MAX):
+            batch = numbers[start : start + PER_ENTRY_MAX]
+            is_last_batch = len(batch) < PER_ENTRY_MAX
             operation = cmd.DestroyEntries(prefix, jobs, batch, last if is_last_batch else None)
             result = yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(batch)), seconds)
             is_gone = result is True

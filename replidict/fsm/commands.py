@@ -594,7 +594,7 @@ class CancelJob(_Operation, frozen=True, tag=55):
 
 class DestroyEntries(_Operation, frozen=True, tag=56):
     """Remove the entries with these `numbers` from a stream, or from a queue if `jobs` is True. The sender lists at
-    most `coordination.PIECE` numbers.
+    most `coordination.PER_ENTRY_MAX` numbers.
 
     Only the final operation sets `last`, to the highest number that had been used when the sender listed the entries.
     That operation also removes newer entries, and then the stream or queue itself. Returns whether the stream or queue

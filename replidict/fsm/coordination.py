@@ -36,7 +36,7 @@ from replidict.fsm.outcomes import Item
 from replidict.fsm.queues import QueueTable
 from replidict.runtime.long_work import paced
 
-PIECE = 1000
+PER_ENTRY_MAX = 1000
 """How many keys, jobs or requests one log entry may expire or remove, so that it never holds up a node for long. Every
 node must use the same number, so changing it needs a new feature level."""
 
@@ -90,7 +90,7 @@ class CoordinationState:
         self.queues.has_level_5 = self._has_level_5
         self._has_level_6 = level >= 6
         self.queues.has_level_6 = self._has_level_6
-        self.limit = PIECE if level >= 4 else sys.maxsize
+        self.limit = PER_ENTRY_MAX if level >= 4 else sys.maxsize
 
     @property
     def has_overdue(self) -> bool:

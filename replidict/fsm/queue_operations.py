@@ -7,7 +7,7 @@ from itertools import takewhile
 from typing import TypeAlias
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.outcomes import Item, KeyChange
 from replidict.fsm.queues import DIGITS, JobRecord, OtherEntries, Series, key_of, number_in
@@ -164,13 +164,13 @@ def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
     if series is None:
         return True
     newer_count = series.last - op.last  # negative if the series has been destroyed and created again
-    if not 0 <= newer_count <= PIECE:
+    if not 0 <= newer_count <= PER_ENTRY_MAX:
         return False
     _remove_entries(keys, op.prefix, [*range(op.last + 1, series.last + 1)])
     if op.jobs and queues.indexes[op.prefix].total:  # a program has stored entries under unusual numbers
         left = sorted(job.number for job in queues.jobs.values() if job.prefix == op.prefix)
-        _remove_entries(keys, op.prefix, left[:PIECE])
-        if len(left) > PIECE:
+        _remove_entries(keys, op.prefix, left[:PER_ENTRY_MAX])
+        if len(left) > PER_ENTRY_MAX:
             return False
     queues.destroy(op.prefix)
     return True
@@ -210,7 +210,7 @@ def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
 def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
     """Apply writes that have passed `check_entries`, as part of the current revision."""
     queues = keys.coordination.queues
-    removals_left = PIECE
+    removals_left = PER_ENTRY_MAX
     for write in writes:
         if isinstance(write, cmd.ImportJob):
             _import_job(keys, write, pending)

@@ -28,7 +28,7 @@ from replidict.fsm.access import guard
 from replidict.fsm.access.tokens import TokenRecord
 from replidict.fsm.access.work import BATCH_WORK, work_of
 from replidict.fsm.clock import LATEST
-from replidict.fsm.coordination import PIECE, SystemRows
+from replidict.fsm.coordination import PER_ENTRY_MAX, SystemRows
 from replidict.fsm.key_map import Hiding, KeyMap
 from replidict.fsm.loaded_state import LoadedState, level_in
 from replidict.fsm.locks import OtherKind
@@ -181,7 +181,7 @@ class StateMachine(KeyMap):
             return True
         coordination = self.coordination
         other_rows = len(coordination.dirty) + len(coordination.leases.replaced) + len(coordination.queues.dirty_jobs)
-        return len(self._changes.rows) + other_rows >= PIECE
+        return len(self._changes.rows) + other_rows >= PER_ENTRY_MAX
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""

@@ -35,7 +35,7 @@ from typing import TypeAlias
 
 from replidict.errors import ClosedError, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.state_machine import StateMachine
 from replidict.local_copy.interfaces import Consensus
 from replidict.local_copy.proposals import Proposals, Write, refusal_in, result_of
@@ -341,8 +341,8 @@ class HeldLeases:
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, in batches. `done` is called when they have all ended, or when the node has
         stopped."""
-        batch = leases[:PIECE]
-        rest = leases[PIECE:]
+        batch = leases[:PER_ENTRY_MAX]
+        rest = leases[PER_ENTRY_MAX:]
         then = partial(self.end, rest, done) if rest else done
         self.submit_until_applied(cmd.EndLeases(batch), then)
 

@@ -139,7 +139,7 @@ class RepairAnswer(_Answer, frozen=True, tag=51):
     verdict: RepairVerdict
 
 
-class PieceAnswer(_Answer, frozen=True, tag=10):
+class ChunkAnswer(_Answer, frozen=True, tag=10):
     """A chunk of a backup file. `total_bytes` is the size of the whole file."""
 
     total_bytes: Number
@@ -260,7 +260,7 @@ Answer = (
     | MembersAnswer
     | JoinedAnswer
     | RepairAnswer
-    | PieceAnswer
+    | ChunkAnswer
     | EventsAnswer
     | SumAnswer
     | LocksAnswer
@@ -271,7 +271,7 @@ Answer = (
     | ProgramsAnswer
     | DiscoverAnswer
 )
-PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
+PartialAnswer = KeysAnswer | ChunkAnswer | EventsAnswer | EntriesAnswer
 """Answers that carry part of a result. A final answer always follows them."""
 
 
@@ -437,7 +437,7 @@ class RepairRequest(WriteRequest, frozen=True, tag=51):
 class BackupRequest(_Request, frozen=True, tag=13):
     """Back up the node's state."""
 
-    answer = PieceAnswer
+    answer = ChunkAnswer
     pool = "copies"
 
 

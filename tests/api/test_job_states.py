@@ -18,7 +18,7 @@ from replidict import (
     OutcomeUnknown,
     ReplidictError,
 )
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.testing import fail_next
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
@@ -181,7 +181,7 @@ def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     d["q/settings"] = 1
     rows = set(machine.system_rows)
     with d.transaction() as t:
-        for number in range(2 * PIECE + 1):
+        for number in range(2 * PER_ENTRY_MAX + 1):
             jobs.put(number, t, unique=str(number), delay=3600 * (number % 2))
             audit.append(number, t)
     jobs.get().fail("no")
@@ -190,7 +190,7 @@ def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
         d.stream("q/").destroy()
     with d.watch(prefix="q/") as changes:
         jobs.destroy()
-        assert [len(changes.next(60).events) for _ in range(3)] == [PIECE, PIECE, 1]
+        assert [len(changes.next(60).events) for _ in range(3)] == [PER_ENTRY_MAX, PER_ENTRY_MAX, 1]
     audit.destroy()
     assert running.lost.wait(60) and d.pop("q/settings") == 1 and not d and not d.queues()
     assert not [name for name in set(machine.system_rows) - rows if name.startswith(("job:", "series:"))]

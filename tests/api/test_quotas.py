@@ -106,7 +106,7 @@ def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
 
 def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
     """Also within a batch, while a quota is draining, and when the replay keeps its values in a file."""
-    monkeypatch.setattr("replidict.fsm.size.eviction.PIECE", 2)
+    monkeypatch.setattr("replidict.fsm.size.eviction.PER_ENTRY_MAX", 2)
     monkeypatch.setattr("replidict.storage.archive.value_file.MEMORY_BYTES", 0)
     content = {}
     states = {}
@@ -187,7 +187,7 @@ def test_revert_counts_the_keys_that_it_leaves_alone(d, tmp_path, caplog):
 @pytest.mark.parametrize("pieces", [0, 1])
 def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, size, pieces):
     """Just before it, the quotas are the old ones. In the middle of it, the quota stops evicting, with a warning."""
-    monkeypatch.setattr("replidict.fsm.size.eviction.PIECE", 2)
+    monkeypatch.setattr("replidict.fsm.size.eviction.PER_ENTRY_MAX", 2)
     with ReplicatedDict(tmp_path / "old", timeout=60) as d:
         d.set_quota("c/", 2000, evict=True)
         d.set_quota("c/in/", 100_000)

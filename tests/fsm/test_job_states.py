@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import GIVEN_BACK, NUMBER_LIMIT, OUT_OF_TIME, TRIED_MAX, UNSEEN, WORKER_DIED, key_of
 from replidict.fsm.values.codec import encode, encode_key
 from tests.support.state_machine import Log, apply_next, perform, reloaded
@@ -199,10 +199,10 @@ def test_below_level_4_the_rows_are_those_of_the_previous_release():
 def test_time_limits_end_in_pieces():
     """One `Tick` ends no more than a piece of the jobs that have run out of time."""
     log = new_log()
-    perform(log.machine, *(each for n in range(1, PIECE + 6) for each in (PUT, take(n, 1, 500))))
+    perform(log.machine, *(each for n in range(1, PER_ENTRY_MAX + 6) for each in (PUT, take(n, 1, 500))))
     log.machine.take_changes()
     log.machine.take_events()
-    for failed in (PIECE, PIECE + 5):
+    for failed in (PER_ENTRY_MAX, PER_ENTRY_MAX + 5):
         log.tick(500)
         assert len(log.machine.coordination.queues.indexes[Q].failed) == failed
 

@@ -15,12 +15,12 @@ from replidict.fsm.values.codec import encode, encode_key
 from tests.support.state_machine import Log, apply_next, batch, perform, reloaded
 from tests.support.storage import put
 
-PIECE = 4
+PER_ENTRY_MAX = 4
 
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(coordination, "PIECE", PIECE)
+    monkeypatch.setattr(coordination, "PER_ENTRY_MAX", PER_ENTRY_MAX)
 
 
 def at_level(level=4):
@@ -84,7 +84,7 @@ def test_a_tick_ends_one_piece(fill):
     release that may run beside this one."""
     log = filled(fill(30))
     before = filled(fill(30), level=3)
-    assert max(chain(*drain(log, 10))) <= PIECE
+    assert max(chain(*drain(log, 10))) <= PER_ENTRY_MAX
     assert len(drain(before, 10)) == 1
     assert not log.machine.coordination.clock.deadlines and not rows(log)
     assert log.map == before.map
@@ -98,7 +98,7 @@ def test_leases_are_revoked_in_pieces(fill):
     end = cmd.EndLeases(list(range(30)))
     while perform(log.machine, *[end] * 10)[-1] is None:
         changes = log.machine.take_changes()
-        assert 0 < len(changes.system_rows) <= 2 * PIECE and len(changes.rows) <= 2 * PIECE
+        assert 0 < len(changes.system_rows) <= 2 * PER_ENTRY_MAX and len(changes.rows) <= 2 * PER_ENTRY_MAX
     log.machine.take_changes()
     assert not log.map and not rows(log)
 
@@ -114,7 +114,7 @@ def test_clearing_leaves_rows_to_later_ticks(fill, clear):
         state = log.machine.coordination
         assert (log.map, state.clock.deadlines, state.queues.count("s/")) == ({}, set(), 0)
         log.reload()
-    assert max(chain(*drain(log, 0))) <= 2 * PIECE
+    assert max(chain(*drain(log, 0))) <= 2 * PER_ENTRY_MAX
     assert not rows(log)
 
 
@@ -186,8 +186,8 @@ def test_a_writer_can_not_outrun_expiry():
 
 def test_keys_are_hidden_only_ahead_of_the_last_piece():
     """Readers may skip the wait for a `Tick` only if it leaves nothing overdue."""
-    log = filled(expiring_keys(PIECE + 1))
-    assert not log.machine.hide_expired(10) and log.machine.count() == PIECE + 1
+    log = filled(expiring_keys(PER_ENTRY_MAX + 1))
+    assert not log.machine.hide_expired(10) and log.machine.count() == PER_ENTRY_MAX + 1
     log.tick(10)
     assert log.machine.hide_expired(10) and log.machine.count() == 0
 

@@ -12,7 +12,7 @@ from typing import get_args
 import pytest
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import JOB_BYTES, key_of
 from replidict.fsm.size import eviction, write_order
 from replidict.fsm.size.growth import ADD_NOTHING
@@ -232,7 +232,7 @@ def test_quotas_do_what_the_model_says(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
     """That includes batches, the dict's own limit, and quotas that are in the middle of draining."""
-    monkeypatch.setattr(eviction, "PIECE", 1)
+    monkeypatch.setattr(eviction, "PER_ENTRY_MAX", 1)
     random = Random(seed)
     machine = prepared()
     apply_next(machine, cmd.encode(cmd.SetLimits({"node": 15_000})))
@@ -261,10 +261,10 @@ def test_ticks_finish_what_one_entry_may_not_evict(operation):
     machine = full_cache(3500)
     account = accounts(machine)["c/"]
     do(machine, operation)
-    assert PIECE <= (evicted := account.row.evicted) <= PIECE + 1
+    assert PER_ENTRY_MAX <= (evicted := account.row.evicted) <= PER_ENTRY_MAX + 1
     do(machine, put("c/next"))
     for ticks in range(3):
-        assert machine.coordination.needs_tick and account.row.evicted == evicted + 1 + ticks * PIECE
+        assert machine.coordination.needs_tick and account.row.evicted == evicted + 1 + ticks * PER_ENTRY_MAX
         apply_next(machine, cmd.encode(cmd.Tick(0)))
     assert not machine.coordination.needs_tick and 0 <= account.row.max_bytes - account.used_bytes < 267
     assert {"c/next", *map(canonical_key, operation.named_keys())} <= machine.items.keys()
@@ -291,7 +291,7 @@ def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
 
 def test_readers_wait_for_a_tick_that_evicts():
     """Hiding only the expired keys would let a linearizable read find keys that another member has evicted."""
-    machine = full_cache(PIECE + 1)
+    machine = full_cache(PER_ENTRY_MAX + 1)
     perform(machine, cmd.Expiring(put("other"), 50, None), cmd.SetQuota("c/", 1, True))
     assert not machine.hide_expired(100)
 

@@ -150,7 +150,7 @@ def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) 
 
 def test_a_read_waits_for_all_keys_that_had_expired(copy: Copy, monkeypatch: pytest.MonkeyPatch) -> None:
     """Here each `Tick` removes one key. Keys that expire later don't hold the read up."""
-    monkeypatch.setattr(coordination, "PIECE", 1)
+    monkeypatch.setattr(coordination, "PER_ENTRY_MAX", 1)
     machine = copy.machine
     apply_next(machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
     ttls = {"a": 10, "b": 10, "c": 10, "d": 20, "e": 20}

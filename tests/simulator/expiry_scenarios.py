@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.leases import HeldLease, milliseconds
 from replidict.local_copy.proposals import Write
@@ -142,7 +142,7 @@ def many_keys_expire_together(cluster: Cluster) -> None:
     cluster.start()
     first = a_leader(cluster)
     node = next(machine for machine in cluster.machines.values() if machine is not first).node
-    count = 5 * PIECE
+    count = 5 * PER_ENTRY_MAX
     _store(first, [f"key {number}" for number in range(count)], 1.0)
     until(cluster, lambda: 0 < first.node.machine.count() < count, "some have expired")
     seen = []
@@ -157,7 +157,7 @@ def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
     cluster.start()
     first = a_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
-    _store(first, [f"key {number}" for number in range(3 * PIECE)], 1.0)
+    _store(first, [f"key {number}" for number in range(3 * PER_ENTRY_MAX)], 1.0)
     a_leader(cluster)
     follower.crash()
     until(cluster, lambda: not first.node.machine.items, "they have expired")
@@ -166,7 +166,7 @@ def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
     record = follower.node.store.record
     follower.node.store.record = lambda term, changes: (sizes.append(len(changes.rows)), record(term, changes))
     until(cluster, lambda: not follower.node.machine.items, "it has caught up")
-    if max(sizes) > PIECE:
+    if max(sizes) > PER_ENTRY_MAX:
         raise Violation("manners", f"{follower.address} removed {max(sizes)} keys without attending to anything else")
 
 
@@ -176,7 +176,7 @@ def a_lease_with_many_keys_is_revoked(cluster: Cluster) -> None:
     first = a_leader(cluster)
     lease = _lease(first)
     seen = []
-    _store(first, [f"key {number}" for number in range(2 * PIECE + 1)], None, lease.id)
+    _store(first, [f"key {number}" for number in range(2 * PER_ENTRY_MAX + 1)], None, lease.id)
     first.node.leases.revoke(lease, "done", lambda: seen.append(first.node.machine.count()))
     _pass(cluster, 1.0)
     if seen != [0]:

@@ -43,7 +43,7 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (install_snapshot, "WINDOW_CHUNKS", (1, 2, 4)),
     (install_snapshot, "GIVE_UP_AFTER", (2, 20)),
     (engine, "APPLY_AT_ONCE", (1, 3, 512)),
-    (coordination, "PIECE", (1, 2, 1_000)),
+    (coordination, "PER_ENTRY_MAX", (1, 2, 1_000)),
     (proposals, "WINDOW", (1, 2, 4)),
     (proposals, "RETRY_AFTER", (2, 10)),
     (chunks, "CHUNK_BYTES", (1, 1_000, 256 << 10)),

@@ -70,7 +70,7 @@ def a_member_gets_a_snapshot_while_keys_are_evicted(cluster: Cluster) -> None:
 
 def all_members_restart_while_a_quota_is_draining(cluster: Cluster) -> None:
     """The next leader evicts the remaining keys, although nobody writes."""
-    with limits.in_force([(state_table, "GATHER_ENTRIES", 2), (eviction, "PIECE", 1)]):
+    with limits.in_force([(state_table, "GATHER_ENTRIES", 2), (eviction, "PER_ENTRY_MAX", 1)]):
         cluster.start()
         _churn(cluster, Random(1), 100)
         state = a_leader(cluster).node.machine

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.queues import DIGITS, ERROR_MAX, PRIORITY_MAX, UNSEEN
 from replidict.fsm.values.equality import Malformed
 
@@ -36,7 +36,7 @@ _LENGTHS = {
     "error": range(ERROR_MAX + 1),
     "unique": _TEXTS[1:],
     "prefix": range(1, 2001),
-    "numbers": range(PIECE + 1),
+    "numbers": range(PER_ENTRY_MAX + 1),
     "ranges": range(RANGES_MAX + 1),
 }
 

@@ -6,8 +6,8 @@ Rules:
    for an existing key and a job's error are never refused, because they are ways to make room.
 2. Victims are chosen before the operation, and removed in its revision, just before it stores its first key. So an
    operation that is refused, or whose conditions are not met, evicts nothing. Its own keys are never victims.
-3. One log entry evicts `PIECE` keys at most, and one more for each key that it writes. If that is not enough, the quota
-   is *draining*: the leader appends `Tick` entries, each of which evicts up to that many more.
+3. One log entry evicts `PER_ENTRY_MAX` keys at most, and one more for each key that it writes. If that is not enough,
+   the quota is *draining*: the leader appends `Tick` entries, each of which evicts up to that many more.
 4. A token's operation evicts, or starts the draining, only if the token may write the quota's whole prefix.
 """
 
@@ -19,7 +19,7 @@ from typing import TypeAlias
 from replidict.errors import brief
 from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Access
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.outcomes import Item
 from replidict.fsm.size.growth import KeyGrowth, total_of
@@ -162,7 +162,7 @@ class Evictor:
         keys are skipped. The budget grows by `written`, the number of keys that the operation writes."""
         if self._budget_index != self._keys.applied_index:
             self._budget_index = self._keys.applied_index
-            self._budget = PIECE
+            self._budget = PER_ENTRY_MAX
         budget = self._budget + written
         victims = {}
         freed = 0
@@ -173,7 +173,7 @@ class Evictor:
                 victims[key] = item
                 freed += table.weigh(item)
                 budget -= 1
-                if not len(victims) % PIECE:
+                if not len(victims) % PER_ENTRY_MAX:
                     keep_alive()
         self._budget = budget
         return victims, freed

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable
 from typing import NamedTuple, TypeAlias
 
 from replidict.fsm import commands as cmd
-from replidict.fsm.coordination import PIECE
+from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.fsm.key_map import KeyMap
 from replidict.fsm.outcomes import compact_key
 from replidict.fsm.queue_operations import EntryWrite, next_entry
@@ -155,7 +155,7 @@ class Growth:
 
     def _add_entries(self, writes: Iterable[EntryWrite]) -> None:
         """Record the jobs and stream entries that a transaction adds or imports."""
-        removals_left = PIECE  # as in `queue_operations.add_entries`
+        removals_left = PER_ENTRY_MAX  # as in `queue_operations.add_entries`
         for write in writes:
             if isinstance(write, cmd.Enqueue):
                 removed = self._add_entry(write.operation, removals_left + 1)

@@ -728,7 +728,7 @@ class RequestHandler(RequestListener):
             total = self._backups.write(file, file, look_up).size
             with file.open("rb") as opened:
                 while chunk := opened.read(CHUNK_BYTES):
-                    yield msg.PieceAnswer(request.id, total, chunk)
+                    yield msg.ChunkAnswer(request.id, total, chunk)
         except OSError as error:
             raise not_made(file, error) from error
         finally:

@@ -183,7 +183,7 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         client.request(1)
         net.run(lambda: asked)
         connection = live_client(hosts[0])
-        piece = msg.PieceAnswer(1, 1 << 40, bytes(1_000_000))
+        piece = msg.ChunkAnswer(1, 1 << 40, bytes(1_000_000))
         while answer(hosts[0], asked[0][0], piece, last=False) == "sent":
             net.round()
             assert connection.queued < SEND_QUEUE_BYTES + 1_100_000
