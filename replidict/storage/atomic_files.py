@@ -57,6 +57,7 @@ def _exists(target: Path) -> FileExistsError:
 
 
 def _publish(temporary: Path, target: Path) -> None:
+    """Give a finished file its final name. Raises `FileExistsError` if that name is taken."""
     try:
         os.link(temporary, target)  # unlike a rename, a link never replaces another file
     except FileExistsError:

@@ -1,4 +1,4 @@
-"""The file of a backup, as the program that asked for it sees it."""
+"""Creates the file of a backup, and describes it for the caller of `ReplicatedDict.backup`."""
 
 from __future__ import annotations
 

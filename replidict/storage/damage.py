@@ -1,4 +1,4 @@
-"""Tells a damaged file from a full or failing disk, and says what to do about each."""
+"""Distinguishes a damaged file from a full or failing disk, and provides the advice for each in error messages."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from replidict.errors import DamagedStorageError
 
 _DISK_ADVICE = (
     "Make sure the disk has space and is healthy, and that this user may write to every file in the directory, then "
-    "open it again: what was acknowledged is there."
+    "open it again: no acknowledged write is lost."
 )
 """What to do about a disk that fails, is full, or is not writable."""
 
 FULL_ADVICE = (
-    "Its disk is full. Make room until `df` shows 16 MiB as available, then open it again: what was acknowledged is "
-    "there."
+    "Its disk is full. Make room until `df` shows 16 MiB as available, then open it again: no acknowledged write is "
+    "lost."
 )
 """What to do if a node has no room to start. Freeing that much may not be enough, if root has used its own reserve."""
 
-MEMORY_ADVICE = "Give the process more memory, then open it again: what was acknowledged is there."
+MEMORY_ADVICE = "Give the process more memory, then open it again: no acknowledged write is lost."
 """What to do when a process is out of memory."""
 
 _DESCRIPTORS_NEEDED = 16
@@ -66,7 +66,7 @@ def damage_advice(directory: Path) -> str:
     """Return what to do about damage in a node's directory."""
     paths = shlex.join([str(directory), f"{directory.absolute()}-restored"])
     return (
-        f"Keep the directory. If this is the only node, `replidict restore {paths}` saves the most, and says if "
+        f"Keep the directory. If this is the only node, `replidict restore {paths}` saves what it can, and says if "
         "anything is missing. Add --address if the node has one. To replace a member by hand, remove it from the "
         "cluster and let it join again with a new directory. Never give a member an older file back: it would forget "
         "votes and entries that others count on."
@@ -74,7 +74,7 @@ def damage_advice(directory: Path) -> str:
 
 
 def file_advice() -> str:
-    """Return what to do now that an intact file could not be used."""
+    """Return advice for a file that is intact, but could not be opened or written."""
     return descriptors_advice() or _DISK_ADVICE
 
 

@@ -45,7 +45,7 @@ BUSY_TIMEOUT = 0.1
 """How long a write waits for another program that is reading the file, in seconds. Readers normally don't block writes.
 But a reader that finds SQLite's WAL index half written holds the write lock while it rereads the index."""
 
-DYING = 1.0
+KILLED_PROCESS_TIMEOUT = 1.0
 """How long to wait for the operating system to close the files of a killed process, in seconds."""
 
 
@@ -82,7 +82,7 @@ class NodeConnection(sqlite3.Connection):
 @contextmanager
 def _keeping_wal(file: Path) -> Iterator[sqlite3.Connection]:
     """Open a read-only connection. While it is open, closing a writable one changes no file."""
-    with closing(sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=DYING)) as reader:
+    with closing(sqlite3.connect(f"{sqlite_uri(file)}?mode=ro", uri=True, timeout=KILLED_PROCESS_TIMEOUT)) as reader:
         schema.format_of(reader)  # SQLite locks the file at the first read
         yield reader
 
@@ -105,7 +105,7 @@ def connect(
     # Release 0.1.0 didn't create `UNSYNCED`, but only a node that syncs its commits creates a mark.
     has_synced = durability == "fsync" or file.with_name(high_water_mark.NAME).exists()
     check_outside(file, synced=has_synced and not is_unsynced(file.parent))
-    with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as unless_whole:
+    with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as on_failure:
         free, reserve = disk_space.reserve_of(file.parent)
         if free - disk_space.ballast_size(file.parent) < reserve:
             # Even reading needs room for SQLite's index. `Store` takes back the rest.
@@ -117,12 +117,12 @@ def connect(
             f"{sqlite_uri(file)}?mode=rw&psow=1",
             uri=True,
             isolation_level=None,
-            timeout=DYING,
+            timeout=KILLED_PROCESS_TIMEOUT,
             check_same_thread=False,
             factory=NodeConnection,
         )
         db.file = file
-        unless_whole.callback(db.close)
+        on_failure.callback(db.close)
         synchronous = 2 if durability == "fsync" else 1
         pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
         if FSYNC_STOPS_IN_CACHE:
@@ -148,7 +148,7 @@ def connect(
         forget_size(file)
         emptied = _empty_wal(db, file)
         until_emptied.close()
-        if emptied and _may_shrink_from_now_on(db, file):
+        if emptied and _convert_to_auto_vacuum(db, file):
             return connect(file, durability)
         (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
         db.execute("PRAGMA wal_autocheckpoint = 0")
@@ -162,7 +162,7 @@ def connect(
         db.wal = WriteAheadLog(db, file, page_bytes, synced=durability == "fsync")
         sync(file.parent)  # so that a new write-ahead log and mark are still in the directory after a power cut
         db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
-        unless_whole.pop_all()
+        on_failure.pop_all()
     return db
 
 
@@ -181,7 +181,7 @@ def _empty_wal(db: sqlite3.Connection, file: Path) -> bool:
     return True
 
 
-def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
+def _convert_to_auto_vacuum(db: sqlite3.Connection, file: Path) -> bool:
     """If an earlier release created the database without `auto_vacuum`, replace it with a copy that has it and can
     shrink. Returns True if it was replaced; `db` is then closed. Does nothing if the disk has no room for a copy.
     Raises `OSError`."""

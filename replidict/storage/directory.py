@@ -43,11 +43,11 @@ how to bring the node back. See `supersede`."""
 
 DIVERGED = "diverged"
 """If this file exists, the node must not be opened again. The file gives the reason: the node's state diverged from
-the other members; its database diverged from its state in memory; it lost its disk and then founded its cluster a
+the other members; its database diverged from its state in memory; it lost its disk and then created its cluster a
 second time; or it is a copy. See `leave_note`."""
 
 JOINING = "joining"
-"""Has the id of a node that is about to join a cluster. Such a directory never founds one."""
+"""Contains the id of a node that is about to join a cluster. Such a node never creates a cluster itself."""
 
 MEMBER = "member"
 """Identifies a member even if its database is lost (see `node.repair.files`)."""
@@ -56,7 +56,7 @@ A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
 
 _ID = re.compile(b"[0-9a-f]{32}")
-_LOOKS = 3  # how often a lookup reads a file that keeps changing
+_LOOKUP_ATTEMPTS = 3  # how often a lookup reads a file that keeps changing
 
 T = TypeVar("T")
 
@@ -184,23 +184,23 @@ class Directory:
                 f"{restoring.name} to begin with an empty dict"
             )
         beginning = begin()
-        born = restoring if fill is not None else self.path / f"{FILE_NAME}.new"
+        temporary = restoring if fill is not None else self.path / f"{FILE_NAME}.new"
         try:
-            with new_database(born) as db:
+            with new_database(temporary) as db:
                 schema.create(db)
                 write_initial_metadata(db, address, beginning)
                 if fill is not None:
                     fill(db)
                 db.execute("PRAGMA journal_mode = WAL")  # later, this would take a journal and four syncs
-            sync(born)
-            born.rename(file)
+            sync(temporary)
+            temporary.rename(file)
             self.joining.unlink(missing_ok=True)
             sync(self.path)
             return True
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"{file}: could not be created: {error}. {file_advice()}") from error
         finally:
-            remove(born)
+            remove(temporary)
 
 
 def check_sqlite() -> None:
@@ -246,7 +246,7 @@ def size_limit_of(path: Path) -> int | None:
 
 def _look_up(path: Path, read: Callable[[sqlite3.Connection], T]) -> T | None:
     """Call `read` with the file in a directory, and again if a node changes it meanwhile. Returns None if it fails."""
-    for _ in range(_LOOKS):
+    for _ in range(_LOOKUP_ATTEMPTS):
         try:
             with reading_database(path / FILE_NAME) as db:
                 return read(db)
@@ -268,12 +268,12 @@ def supersede(directory: Path, old: str, new: str, founder: str, at: str) -> str
     """Mark the node in this directory as superseded, so that it is never opened again.
 
     `old` is the id of the cluster that lost its quorum, and `new` the id of the cluster that replaces it. The node at
-    the address `founder` founds the new cluster at the time `at`. Returns the text of the file `SUPERSEDED`. Raises
+    the address `founder` creates the new cluster at the time `at`. Returns the text of the file `SUPERSEDED`. Raises
     `StorageError`.
     """
     text = (
-        f"Its cluster {old} lost its quorum and continues as {new}, founded by {founder} on {at}: to bring this node "
-        "back, give it an empty directory and have it join that one."
+        f"Its cluster {old} lost its quorum and continues as {new}, created by {founder} on {at}: to bring this node "
+        "back, give it an empty directory and have it join the new cluster."
     )
     write_atomically(directory / SUPERSEDED, f"{text}\n")
     return text
@@ -297,7 +297,7 @@ def is_about_copy(note: str) -> bool:
 
 def refused_copy(directory: Path, text: str) -> StorageError:
     """Return the error for a directory that is a copy of a member's, and leave a note in it. Otherwise a supervisor
-    would restart its process until that gets in, while the original is down."""
+    would keep restarting the copy, which would be admitted as soon as the original is down."""
     return StorageError(f"{directory}: {text}{leave_note(directory, A_COPY + text)}")
 
 

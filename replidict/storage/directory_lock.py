@@ -36,7 +36,7 @@ LOCK_ADVICE = f"Never remove `{NAME}`: it is not stale, the system releases it w
 
 
 READER_PAUSES = (0.001, 0.01, 0.05, 0.2)
-"""How long a node waits before each further attempt to lock the file, in seconds (rule 4)."""
+"""How long a node waits before each further attempt to lock the file, in seconds. `is_locked` may be holding it."""
 
 
 def is_locked(directory: Path) -> bool:
@@ -71,7 +71,7 @@ def keeping_nodes_out(directory: Path) -> Iterator[None]:
 
 
 def is_provisional(directory: Path) -> bool:
-    """Whether the process that has locked this directory gives way to a program (rule 5)."""
+    """Whether this directory is locked by a node that a command has started, and that stops when a program opens it."""
     try:
         return (directory / NAME).stat().st_size > 0
     except OSError:
@@ -135,7 +135,7 @@ class DirectoryLock:
         self.set_provisional(False)  # a provisional node may have been killed
 
     def set_provisional(self, provisional: bool) -> None:
-        """Show whether the lock is held for a provisional node (rule 5)."""
+        """Set the size of the lock file, from which other processes learn whether the node `is_provisional`."""
         size = 1 if provisional else 0
         with suppress(OSError):  # the directory is then reported as in use, as for any other node
             descriptor = self._held[-1].descriptor
@@ -162,6 +162,7 @@ class DirectoryLock:
         self._hold(self._file, os.O_RDWR | os.O_CREAT)
 
     def _hold(self, path: Path, flags: int, *, only_if_possible: bool = False) -> None:
+        """Open and lock a path. With `only_if_possible`, it is no error if the file system can't lock it."""
         file = open_closed_in_child(lambda: _Locked(os.open(path, flags | BINARY, 0o600)))
         try:
             lock(file.descriptor)

@@ -1,4 +1,8 @@
-"""Accounts for the space on a node's disk: how much is left for values, and how much the node keeps in reserve."""
+"""Accounts for the space on a node's disk: how much is left for values, and how much the node keeps in reserve.
+
+The node holds its reserve in the *ballast*, a file that it truncates when the disk is full. On some disks it also
+allocates a *tail*: zeros after the last page of the database. The section "ballast" below explains both.
+"""
 
 from __future__ import annotations
 
@@ -64,9 +68,9 @@ class DiskSpace:
         self._is_released = False
 
     def measure(self, needed: int, bytes_behind: int, give_way: Callable[[int], bool], *, log_reusable: bool) -> float:
-        """Return how many bytes of values can still be stored. If that is not well above `needed`, other files give way
-        first (see `LogKeeper.give_way`). `bytes_behind` are not in the state table yet. Raises `OSError` or
-        `sqlite3.Error`."""
+        """Return how many bytes of values can still be stored. If that is not well above `needed`, `give_way` may first
+        delete files (see `LogKeeper`). `bytes_behind` is the size of the changes that the state table still lacks.
+        Raises `OSError` or `sqlite3.Error`."""
         left = None
         if self._file is not None:
             with _unless_out_of_reach():
@@ -196,7 +200,8 @@ class Forecast:
             self._hours.popleft()
         since, before = self._hours[0]
         filled = before - room if now - since >= DAY else 0
-        if now < self._silent_until or 0 < room >= 7 * filled:
+        lasts_a_week = room > 0 and room >= 7 * filled
+        if now < self._silent_until or lasts_a_week:
             return None
         self._silent_until = now + DAY
         if room <= 0:
@@ -227,7 +232,7 @@ def spare_reserve(directory: Path, needed: int = 0) -> None:
     if free - needed < reserve:
         raise OSError(
             errno.ENOSPC,
-            f"{free >> 20} MiB are free, it takes {needed >> 20} MiB, and the node needs {reserve >> 20} MiB to go on",
+            f"{free >> 20} MiB are free, this takes {needed >> 20} MiB, and the node reserves {reserve >> 20} MiB",
         )
 
 
@@ -245,9 +250,12 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     pages, unused, page_bytes = count_pages(db)
     growth = max(0, pages * page_bytes - file.stat().st_size)  # how much the file will grow at the next checkpoint
     log = file.with_name(f"{file.name}-wal")
-    less, more = sorted((unused * page_bytes, log.stat().st_size if log_reusable and log.exists() else 0))
-    new = free - growth - reserve
-    return less + new if less + new <= more else (less + more + new) // 2, reserve
+    reusable_log = log.stat().st_size if log_reusable and log.exists() else 0
+    less, more = sorted((unused * page_bytes, reusable_log))
+    available = free - growth - reserve
+    if less + available <= more:  # one copy fits into reused space, so only the other takes any from the disk
+        return less + available, reserve
+    return (less + more + available) // 2, reserve
 
 
 def count_pages(db: sqlite3.Connection, name: str = "main") -> tuple[int, int, int]:
@@ -315,7 +323,8 @@ def resize_ballast(directory: Path, wanted: int) -> int:
             available = held + shutil.disk_usage(directory).free
             for left in range(0, 5 * BLOCK, BLOCK):
                 with ignoring(OSError):
-                    if (possible := min(wanted, available - left)) > held:
+                    possible = min(wanted, available - left)
+                    if possible > held:
                         allocate(descriptor, possible)
                     break
         finally:

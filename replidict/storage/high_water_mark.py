@@ -53,9 +53,9 @@ class HighWaterMark:
         self._synced: tuple[schema.Vote, int] | None = None
         self._descriptor = os.open(path, flags | BINARY, 0o600)
         try:
-            self._number, self._term, self._cuts, self._last_index, self._vote = max(
-                (self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)), key=lambda found: found[0]
-            )
+            slots = [self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)]
+            newest = max(slots, key=lambda slot: slot[0])
+            self._number, self._term, self._cuts, self._last_index, self._vote = newest
             (self.applied,) = self._read(_APPLIED, 2 * _SECTOR)
             """This node has applied its log at least up to this index. 0 if that is unknown."""
             index, term = self._read(_APPLIED_TERM, 2 * _SECTOR + _APPLIED.size + _CRC.size)
@@ -72,7 +72,7 @@ class HighWaterMark:
 
     @property
     def is_readable(self) -> bool:
-        """Whether one of the slots is intact (rule 2)."""
+        """Whether at least one of the file's two slots has a correct checksum."""
         return self._number > 0
 
     @property

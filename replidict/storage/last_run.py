@@ -86,22 +86,29 @@ class LastRun:
         self._run = run
         last = _read(self._path)
         if last is not None:
-            run.limits = last.limits
-        if last is not None and self._known_boot and self._counts(last):
-            if self._covers(last, store):
-                run.term = last.term
-                run.offset = last.offset
-            if last.directory == run.directory:
-                run.leases = last.leases
-            # Outside Linux, an earlier release leaves the file as it is. It still shows by its entries in the log.
-            if last.directory == run.directory and self._covers(last, store):
-                run.wait_for_programs = last.wait_for_programs
-        elif last is not None and last.is_closed and last.node == node and self._covers(last, store):
-            self._go_on_from(last)
+            self._take_over(last, store)
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
-    def _counts(self, last: _RunRecord) -> bool:
+    def _take_over(self, last: _RunRecord, store: Store) -> None:
+        """Copy what is still valid from the record of the previous run."""
+        run = self._run
+        run.limits = last.limits
+        if self._known_boot and self._is_from_this_boot(last):
+            covers_log = self._covers(last, store)
+            is_same_directory = last.directory == run.directory
+            if covers_log:
+                run.term = last.term
+                run.offset = last.offset
+            if is_same_directory:
+                run.leases = last.leases
+            # Outside Linux, an earlier release leaves the file as it is. Its entries in the log show that it has run.
+            if is_same_directory and covers_log:
+                run.wait_for_programs = last.wait_for_programs
+        elif last.is_closed and last.node == run.node and self._covers(last, store):
+            self._go_on_from(last)
+
+    def _is_from_this_boot(self, last: _RunRecord) -> bool:
         return (last.boot_id, last.node) == (self._run.boot_id, self._run.node) and last.written_at <= self._clock()
 
     @staticmethod
@@ -155,11 +162,12 @@ class LastRun:
         self._write()
 
     def note_closed(self) -> None:
-        """Record when the node was closed (rule 6)."""
+        """Record when the node was closed, so that the cluster's clock can continue from there after a reboot."""
         self._run.is_closed = True
         self._write()
 
     def _write(self) -> None:
+        """Overwrite the file in place. If that fails, delete it, because an outdated offset could expire keys early."""
         if _inode(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
         create = self._create

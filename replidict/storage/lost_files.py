@@ -1,4 +1,4 @@
-"""Notices that the files of a running node were deleted, renamed or replaced, and tells processes that open its path.
+"""Detects that a running node's files were deleted, renamed or replaced. Other processes then can't open its path.
 
 The system lets a process write to a file that no longer has a name, so SQLite reports no error. But nobody would find
 these writes after a restart.
@@ -9,7 +9,7 @@ Rules:
    open. That usually takes one `stat`, of the directory, whose change time moves whenever a name in it changes.
 2. File systems round that time, so a second change may not move it. A very recent change time is therefore not trusted.
    For file systems that round to whole seconds, the node also checks the files themselves, normally once a second.
-3. A deleted directory takes its lock with it, and a new process would found an empty dict in its place. So on Linux a
+3. A deleted directory takes its lock with it, and a new process would create an empty dict in its place. So on Linux a
    node listens on an abstract socket that is named after its path, and a process asks there before it locks the
    directory. If no answer comes, the process continues.
 """
@@ -113,6 +113,7 @@ class PathListener:
                 self._poller.subscribe(sock.fileno(), self._answer, POLL_EVENT_TYPE.READ)
 
     def _answer(self, descriptor: int, events: int) -> None:
+        """Accept a connection. If the files are lost, send the error message. Then close the connection."""
         if self._socket is None:
             return
         try:

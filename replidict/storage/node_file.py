@@ -1,4 +1,4 @@
-"""A node's open SQLite file: its transactions, its write-ahead log, its room on the disk, and its first failure.
+"""Runs the transactions and checkpoints of a node's SQLite file, and stops all writing after the first failure.
 
 Rules:
 
@@ -174,11 +174,13 @@ class NodeFile:
         pages_left = self.space.pages_left()
         _, unused, _ = count_pages(self.db)
         headroom = HEADROOM // self.page_bytes
-        if (excess := min(-pages_left, unused, spare_frames // MOVE_FRAMES)) > 0:
+        excess = min(-pages_left, unused, spare_frames // MOVE_FRAMES)
+        wanted = min(headroom, unused + pages_left - OTHER_PAGES, spare_frames - OTHER_PAGES)
+        if excess > 0:
             self.db.execute("BEGIN IMMEDIATE")
             for _ in range(excess):
                 self.db.execute("PRAGMA incremental_vacuum(1)").fetchall()
-        elif (wanted := min(headroom, unused + pages_left - OTHER_PAGES, spare_frames - OTHER_PAGES)) > unused:
+        elif wanted > unused:  # inserting and deleting a long row leaves unused pages
             self.db.execute("BEGIN IMMEDIATE")
             self.db.execute("INSERT INTO fact VALUES ('headroom', zeroblob(?), 0)", (wanted * self.page_bytes,))
             self.db.execute("DELETE FROM fact WHERE name = 'headroom'")

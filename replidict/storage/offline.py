@@ -216,8 +216,11 @@ def inspect(path: Path, last: int = 0) -> Inspected:
                     machine.take_changes()
             machine.items.clear()  # `recover` reads more disks before the next garbage collection
             why = read_note(diverged) if diverged.exists() else ""
-            refused_copy = why if directory.is_about_copy(why) else None
-            damage = damage or (None if refused_copy else why or None)
+            refused_copy = None
+            if directory.is_about_copy(why):
+                refused_copy = why
+            elif why and not damage:
+                damage = why
             identity = metadata["identity"]
             pins = _pins(db)
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
@@ -291,6 +294,7 @@ def _readable_mark(path: Path) -> HighWaterMark | None:
 def _log(
     db: sqlite3.Connection, number: int, start: schema.LogStart, last: int
 ) -> tuple[int, int, int, int, list[Entry]]:
+    """Return the log's first index, its last index and term, its highest commit index, and its `last` entries."""
     first, last_index, committed = db.execute("SELECT min(idx), max(idx), max(committed) FROM log").fetchone()
     if first is None:
         return start.index + 1, start.index, start.term, 0, []
@@ -372,6 +376,7 @@ def find_damage(path: Path) -> Finding | None:
 
 
 def _look_for_damage(path: Path) -> Finding | None:
+    """Check the files once, and return the first damage that is found."""
     file = path / FILE_NAME
     synced = not is_unsynced(path)
     is_running = is_locked(path)
@@ -399,7 +404,7 @@ def _look_for_damage(path: Path) -> Finding | None:
 
 # -- recover cluster --------------------------------------------------------------------------------------------------
 #
-# Founds a new cluster from the most advanced disk, after the old cluster has permanently lost its quorum.
+# Creates a new cluster from the most advanced disk, after the old cluster has permanently lost its quorum.
 #
 # This is like etcd's `--force-new-cluster` or the `peers.json` of HashiCorp's Raft, and nearly as dangerous: entries
 # that only the lost nodes had are gone. If these nodes come back, the founder tells them to stop (see
@@ -441,7 +446,7 @@ class Survivors:
 
     @property
     def furthest(self) -> Inspected:
-        """The most advanced disk (rule 1), or the chosen one if several are equally advanced."""
+        """The disk with the most up-to-date log, by last term and then by length. The chosen one wins a tie."""
         return max(self.nodes, key=lambda each: (each.last_term, each.last_index))
 
     @property
@@ -458,15 +463,15 @@ class Survivors:
     @property
     def certain(self) -> bool:
         """Whether it is certain that no acknowledged write is lost, unless a disk is an older copy (rule 6)."""
-        return all(2 * here > voters for here, voters in self._here())
+        return all(2 * here > voters for here, voters in self._voter_counts())
 
     @property
     def likely(self) -> bool:
         """Like `certain`, but assumes that every membership change reached at least one of these disks. Half of the
         voters is then enough."""
-        return all(2 * here >= voters for here, voters in self._here())
+        return all(2 * here >= voters for here, voters in self._voter_counts())
 
-    def _here(self) -> list[tuple[int, int]]:
+    def _voter_counts(self) -> list[tuple[int, int]]:
         """For each configuration that may be the last committed one, return the number of voters whose disks can be
         relied on (rule 6), and the total number of voters.
 
@@ -488,8 +493,8 @@ class Survivors:
                 return StorageError(node.damage)
             if not node.identity.cluster_id:
                 return ReplidictError(
-                    f"{node.path} has no data: its node was still waiting to found or join a cluster with --discover. "
-                    "Leave it out, and name only the directories of members. If no cluster was ever founded, nothing "
+                    f"{node.path} has no data: its node was still waiting to create or join a cluster with --discover. "
+                    "Leave it out, and name only the directories of members. If no cluster was ever created, nothing "
                     "needs to be recovered: start the node again, and `replidict status` says what it is waiting for"
                 )
             if node.refused_copy is not None:
@@ -524,7 +529,7 @@ class Survivors:
         if not self.furthest.last_index:
             return ReplidictError(
                 f"{self.furthest.path} holds no log entry, so nothing can be recovered from it. If it is "
-                "a copy: all files of the directory belong to it"
+                "a copy, check that all files of the directory were copied"
             )
         if self.furthest is not self.chosen:
             return ReplidictError(

@@ -109,7 +109,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
         if self.autopilot is None:
             return not is_member
         if is_member and node.address not in self.node_ids:
-            return False
+            return False  # the configuration has no id for this address, so the member may be this node
         return self.autopilot.find_forgotten(node.node_id) is None
 
     def is_only_voter(self, node: Identity) -> bool:
@@ -176,7 +176,7 @@ class Recovered(msgspec.Struct, frozen=True, array_like=True):
     """The addresses of the old cluster's members, including any whose addition may not have been committed."""
 
     before: Recovered | None = None
-    """If the old cluster had itself been founded by a recovery, the record of that recovery."""
+    """If the old cluster had itself been created by a recovery, the record of that recovery."""
 
     last_index: int = 0
     """The index of the last log entry that the recovery itself wrote."""
@@ -198,8 +198,8 @@ def is_founder_alone(address: str, index: int, members: Iterable[str], recovered
     cluster's first configuration has index 0 or, after a recovery, an index up to `recovered.last_index`. Every later
     configuration has a higher index, even if the cluster has shrunk to a single member again.
     """
-    founded = 0 if recovered is None else recovered.last_index
-    if index > founded or set(members) != {address}:
+    initial_index = 0 if recovered is None else recovered.last_index
+    if index > initial_index or set(members) != {address}:
         return False
     if recovered is None:
         return True
@@ -316,7 +316,8 @@ def later_number(known: int) -> int:
     the same backup a moment ago. JavaScript can represent these numbers exactly until the year 2242.
     """
     least = known + NUMBERS_PER_SECOND
-    if 0 < (early := least - _number_of_now()) <= NUMBERS_PER_SECOND:
+    early = least - _number_of_now()
+    if 0 < early <= NUMBERS_PER_SECOND:
         # `known` comes from a restore within the last second. A number that is ahead of the clock could be given again.
         time.sleep(early / NUMBERS_PER_SECOND + 0.02)
     if (now := _number_of_now()) >= least:
@@ -383,7 +384,7 @@ class FileFormat:
         return has_system_rows(self.number)
 
     def upgrade_for(self, entries: Iterable[Entry]) -> None:
-        """Upgrade the file if one of these new log entries raises the feature level (rule 1)."""
+        """Upgrade the file if one of these new entries raises the feature level, so that older releases refuse it."""
         for entry in entries:
             decoded = cmd.decode_at(entry.index, entry.command) if cmd.raises_level(entry.command) else None
             if isinstance(decoded, cmd.RaiseLevel):

@@ -1,7 +1,7 @@
 """Checks and shrinks a node's file in the background.
 
-`Scrubber` reads the whole file, to find damage before the rows are needed. `Shrinker` removes free pages from the file,
-so that other files can use the disk space.
+`Scrubber` reads the whole file, a *piece* of a few rows at a time, to find damage before the rows are needed.
+`Shrinker` removes free pages from the file, so that other files can use the disk space.
 
 Rules for reading:
 
@@ -156,20 +156,20 @@ class Scrubber:
         self._until = now + PIECE_SECONDS
         with self._store.file.errors("read"):
             try:
-                over = self._piece()
+                has_ended = self._read_piece()
             except (sqlite3.OperationalError, MemoryError) as error:
                 if isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF not in _LATER:
                     raise
-                over = False
+                has_ended = False
         self.bytes += self._size
         self._due = now + max(max(self._size, 1024) / self._rate, (self._clock() - now) / SHARE)
-        if over:
+        if has_ended:
             self.passes = self.passes + 1
             self.ended = now
             self._due = max(self._due, self._began + PASS_INTERVAL)
-        return over
+        return has_ended
 
-    def _piece(self) -> bool:
+    def _read_piece(self) -> bool:
         """Read a piece. Returns whether it was the last one of a pass."""
         if self._db is None:
             self._db = sqlite3.connect(
@@ -221,7 +221,7 @@ class Scrubber:
         return {each for changes in self._store.table.gathered for each in what(changes)}
 
     def _files(self, db: sqlite3.Connection) -> bool:
-        """Do a piece of what precedes the tables (rule 1). Returns whether it was the last one."""
+        """Continue dropping the file from the cache, and checking the write-ahead log. Returns True when done."""
         if (wal := self._store.file.wal) is None:
             return True
         self._file_steps = self._file_steps or chain(wal.uncache_database(), self._verify_wal(wal))
@@ -257,6 +257,7 @@ class Scrubber:
         return True
 
     def _log(self, db: sqlite3.Connection) -> bool:
+        """Check that the next log entries have no gap, and equal those in memory."""
         log = self._store.log
         self._bound = self._bound or log.durable_index
         last = min(self._bound, log.durable_index)
@@ -270,7 +271,8 @@ class Scrubber:
             if known is not None and (known.term, known.command) != (term, command):
                 self._differs(f"log entry {index}")
             after = index
-        if after < (last if all_read else rows[-1][0]):
+        expected = last if all_read else rows[-1][0]
+        if after < expected:
             raise self._store.file.broken(f"log entry {after + 1} is missing")
         self._after = after
         return all_read
@@ -284,6 +286,7 @@ class Scrubber:
         return self._counted(rows, all_read, None, "record") or self._after >= self._bound
 
     def _state(self, db: sqlite3.Connection) -> bool:
+        """Compare the next rows of the state table with the keys in memory."""
         applied = self._store.applied
         items = self._machine.items
         self._bound = self._bound or applied.next_position
@@ -298,12 +301,11 @@ class Scrubber:
                 if removed is None:
                     removed = self._changed(lambda changes: changes.removed)
                     cleared = any(changes.cleared for changes in self._store.table.gathered)
-                right = cleared or position in removed
+                is_right = cleared or position in removed
             else:
-                right = item.revision > applied.revision or (
-                    item.revision == revision and item.value == value and item.key == key
-                )
-            if not right:
+                is_newer_in_memory = item.revision > applied.revision
+                is_right = is_newer_in_memory or (item.revision == revision and item.value == value and item.key == key)
+            if not is_right:
                 self._differs(f"state row {position}, of the key {redacted(brief(key))},")
         return self._counted(rows, all_read, applied.rows, "key") or self._after >= self._bound
 
@@ -387,7 +389,9 @@ class Shrinker:
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
         self._deleting = False  # whether the last step deleted leftover rows
-        self._longer = False  # whether the file will get shorter at the next checkpoint, because pages were removed
+        self._needs_checkpoint = (
+            False  # whether the file will get shorter at the next checkpoint, because pages were removed
+        )
 
     def next_deadline(self) -> float:
         """Return the time at which the next step is due, on the node's clock."""
@@ -409,23 +413,7 @@ class Shrinker:
         store = self._store
         idle = self._store.file.commits == self._commits
         if now >= self._check_at:
-            if idle and self._removes():
-                store.write_changes()
-                if not store.table.leftover:
-                    store.tidy()
-            elif idle and store.lacks_digest:
-                store.write_changes()
-            began = self._clock()
-            pages, free = store.file.pages()
-            room = store.measure()
-            self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
-            self._free.append(free)
-            if room <= 0:
-                store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
-            if store.file.space.room is not None and (warning := self._forecast.warning(now, store.file.space.room)):
-                logger.warning("%s: %s", store.file.name, warning)
-            unused = free if idle else min(self._free)
-            self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
+            self._check(now, idle)
         if self._surplus <= 0:
             self._overdue_at = now + OVERDUE_AFTER
         under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
@@ -437,15 +425,37 @@ class Shrinker:
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:
             self._surplus -= store.file.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
-            self._longer = True
-        if self._longer and self._surplus <= 0:
-            self._longer = not store.checkpoint()
+            self._needs_checkpoint = True
+        if self._needs_checkpoint and self._surplus <= 0:
+            self._needs_checkpoint = not store.checkpoint()
         self._commits = store.file.commits
         if self._surplus > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
             self._due = now + (self._clock() - now) / share
         else:
             self._due = self._check_at
 
-    def _removes(self) -> bool:
+    def _check(self, now: float, idle: bool) -> None:
+        """Measure the free space, warn if the disk is filling up, and decide how many pages to remove."""
+        store = self._store
+        if idle and self._will_delete_rows():
+            store.write_changes()
+            if not store.table.leftover:
+                store.tidy()
+        elif idle and store.lacks_digest:
+            store.write_changes()
+        began = self._clock()
+        pages, free = store.file.pages()
+        room = store.measure()
+        self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
+        self._free.append(free)
+        if room <= 0:
+            store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
+        if store.file.space.room is not None and (warning := self._forecast.warning(now, store.file.space.room)):
+            logger.warning("%s: %s", store.file.name, warning)
+        unused = free if idle else min(self._free)
+        pages_to_keep = (pages - free) // 4 + SHRINK_PAGES
+        self._surplus = unused - pages_to_keep
+
+    def _will_delete_rows(self) -> bool:
         """Whether writing the latest changes to the state table will delete rows, which frees pages."""
         return any(changes.cleared or changes.removed for changes in self._store.table.gathered)

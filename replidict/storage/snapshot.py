@@ -152,16 +152,17 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
         definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {laid_out} ORDER BY name"
         for (sql,) in db.execute(definitions).fetchall():
             db.execute(sql)
-        average = disk_space.used_bytes(db, "source") // (
-            1 + db.execute("SELECT count(*) FROM source.state").fetchone()[0]
-        )
+        (keys,) = db.execute("SELECT count(*) FROM source.state").fetchone()
+        row_bytes = disk_space.used_bytes(db, "source") // (1 + keys)
+        rows_between_calls = max(1, min(1000, COPY_BYTES // row_bytes))
         queries = {table: f"SELECT * FROM source.{table}" for table in tables}
         if has_large(number):
             queries["state"] = state_rows(number, "source")
-        with _looking_up(db, look_up, STEPS_A_ROW * max(1, min(1000, COPY_BYTES // average))):
+        with _looking_up(db, look_up, STEPS_A_ROW * rows_between_calls):
             for table, rows in merged_queries(db, "source", queries).items():
                 db.execute(f"INSERT INTO {table} {rows}")
-            msgspec.structs.replace(unfinished(db, "source"), values=[]).write(db)
+            edits = msgspec.structs.replace(unfinished(db, "source"), values=[])  # it has no table of large values
+            edits.write(db)
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
             if origin is not None:
                 put_metadata(db, {"origin": origin})
@@ -236,6 +237,7 @@ def _read(
 
 
 def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, Any]:
+    """Check that a file is an intact snapshot of a known format, and return its metadata."""
     (application_id,) = db.execute("PRAGMA application_id").fetchone()
     if application_id != schema.APPLICATION_ID:
         raise StorageError(f"{path}: not a snapshot: it is empty, or a SQLite file of another program")
@@ -246,7 +248,7 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
         )
     if not schema.FIRST <= number <= schema.LATEST or has_large(number):
         raise StorageError(
-            f"{path}: not a snapshot of a format that is known here: another release wrote it (format {number}). "
+            f"{path}: not a snapshot that this release can read: another release wrote it (format {number}). "
             "Upgrade replidict"
         )
     (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
@@ -254,7 +256,7 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
         raise Damage(verdict)
     metadata = schema.read_metadata(schema.metadata_rows(db))
     if not metadata.keys() >= {"applied", "members"}:
-        raise StorageError(f"{path}: not a snapshot: it holds the facts {sorted(metadata)}")
+        raise StorageError(f"{path}: not a snapshot: it has only the metadata {sorted(metadata)}")
     return metadata
 
 
@@ -285,7 +287,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
 # Rules:
 #
 # 1. The whole backup and the target are checked before anything is changed.
-# 2. The node founds a cluster of its own, with a new cluster id and a new identity, and is its only voter. So the node
+# 2. The node creates a cluster of its own, with a new cluster id and a new identity, and is its only voter. So the node
 #    and the members of the old cluster do not accept each other as peers.
 # 3. The keys, their order, their values, their revisions and the log index are taken from the backup. The log is empty.
 # 4. The sessions in the backup are dropped. They are only needed for retrying writes in the old cluster.
@@ -311,14 +313,16 @@ def restore(backup: Path, path: Path, address: str, progress: Progress = no_prog
         applied: Applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
         return applied
 
-    found_node(path, address, copy_rows)
+    create_node(path, address, copy_rows)
     progress(1.0)
     return held.revision
 
 
-def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], used: int = 0) -> None:
-    """Like `restore`, for the state that `write_rows` writes to the tables `state` and `kept`, and then describes.
-    Revisions and lock tokens begin above `used`, which may come from a restore under a clock that was ahead."""
+def create_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], used: int = 0) -> None:
+    """Create the only node of a new cluster. `write_rows` fills the tables `state` and `kept`, and describes the state.
+
+    New revisions and lock tokens begin above `used`, which may come from a restore under a clock that was ahead.
+    """
     refuse_a_node(path)
     node_id = uuid.uuid4().hex
     members = schema.Members(0, [address], [], {address: node_id})
@@ -357,7 +361,7 @@ def found_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connectio
 
 
 def _stop_draining(db: sqlite3.Connection) -> None:
-    """Make the quotas that are draining refuse writes instead (rule 6)."""
+    """Make the quotas that are draining refuse writes instead, so that they don't evict restored keys."""
     for account in accounts_in(dict(read_system_rows(db, read_journal(db)))):
         if account.row.is_draining:
             account.row.is_draining = False

@@ -192,7 +192,8 @@ def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
 
 
 def expected_size(file: Path) -> int:
-    """Return the size that a database's log must have at least (rule 4). Raises `OSError`."""
+    """Return the minimum size of a database's write-ahead log, according to the mark. Returns 0 if the log may be
+    missing, because another SQLite program has copied it to the database. Raises `OSError`."""
     mark = read_mark(file.parent)
     if mark is None:
         return 0
@@ -202,7 +203,7 @@ def expected_size(file: Path) -> int:
     if size < mark.wal_bytes:
         uri = immutable_uri(file)
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as db:  # the log then counts as lost
-            if _last_index(db) > mark.copied_index:
+            if _last_index(db) > mark.copied_index:  # the node has not copied these entries, so another program has
                 return 0
     return mark.wal_bytes
 
@@ -271,7 +272,7 @@ def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int
 # Even a read-only connection changes a directory. SQLite creates a log and its index (`-shm`), rebuilds an index that
 # no process uses, and deletes the log if the database is empty.
 
-_BLOCK = 4096  # how much of a file is given up after a read error
+_BLOCK = 4096  # how much of a file is skipped after a read error
 
 READERS_WITHIN = 10.0
 """How long opening a node waits for the readers of this process, in seconds."""
@@ -305,18 +306,19 @@ def await_readers(file: Path) -> None:
 def reading_database(file: Path, *, has_lock: bool = False) -> Iterator[sqlite3.Connection]:
     """Open a node's file in autocommit mode, and leave its directory as it is. The node may be running, unless the
     caller `has_lock`. Raises `StorageError`, `OSError` or `sqlite3.Error`."""
-    with ExitStack() as alone, ExitStack() as ends:
-        alone.enter_context(index_lock(file))
+    with ExitStack() as holding_lock, ExitStack() as cleanup:
+        # Hold this lock for as long as the connection may have an index that no other connection must share.
+        holding_lock.enter_context(index_lock(file))
         if size_of(file) < _SECTOR or not wal_of(file).exists():
             uri = immutable_uri(file)
         elif not has_lock and is_locked(file.parent):
             uri = f"{sqlite_uri(file)}?mode=ro"
-            alone.close()
+            holding_lock.close()
         else:
-            uri = _uri_after_crash(file, ends, has_lock=has_lock)
+            uri = _uri_after_crash(file, cleanup, has_lock=has_lock)
         if uri == immutable_uri(file):
-            alone.close()
-            ends.enter_context(_unchanged(file))
+            holding_lock.close()
+            cleanup.enter_context(_unchanged(file))
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             yield db
 
@@ -340,8 +342,8 @@ def _unchanged(file: Path) -> Iterator[None]:
     check()
 
 
-def _uri_after_crash(file: Path, ends: ExitStack, *, has_lock: bool) -> str:
-    """Return a URI for a file that has a log, but no running node. Closing `ends` removes what was created for this."""
+def _uri_after_crash(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
+    """Return a URI for a file that has a log, but no running node. `cleanup` removes any temporary files."""
     try:
         with wal_of(file).open("rb") as wal:
             if not _Chain(wal.read(HEADER_BYTES)).has_header:  # SQLite would ignore all frames
@@ -353,20 +355,20 @@ def _uri_after_crash(file: Path, ends: ExitStack, *, has_lock: bool) -> str:
     except OSError as error:
         if not is_io_error(error):
             raise
-        return _uri_of_copy(file, ends)  # SQLite would give up, instead of reading the frames before the bad block
+        return _uri_of_copy(file, cleanup)  # SQLite would fail, instead of reading the frames before the bad block
     uri = f"{sqlite_uri(file)}?mode=ro"
     index = Path(f"{file}-shm")
     if os.path.lexists(index):
         uri += "&readonly_shm=1"  # SQLite then builds an index in memory
     else:
-        ends.callback(atomic_files.remove if has_lock else _remove_unless_used, index)
+        cleanup.callback(atomic_files.remove if has_lock else _remove_unless_used, index)
     try:
         with closing(sqlite3.connect(uri, uri=True)) as db:
             db.execute("PRAGMA schema_version").fetchone()
     except sqlite3.OperationalError as error:
         if not has_lock and sqlite_code(error) not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
             raise  # a node may have started, so a copy would be torn
-        return _uri_of_copy(file, ends)  # SQLite can't create the index here
+        return _uri_of_copy(file, cleanup)  # SQLite can't create the index here
     return uri
 
 
@@ -375,9 +377,9 @@ def _remove_unless_used(index: Path) -> None:
         atomic_files.remove(index)
 
 
-def _uri_of_copy(file: Path, ends: ExitStack) -> str:
+def _uri_of_copy(file: Path, cleanup: ExitStack) -> str:
     try:
-        copied = Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="replidict-"))) / file.name
+        copied = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="replidict-"))) / file.name
         _copy_readable(file, copied)
         _copy_readable(wal_of(file), wal_of(copied))
     except OSError as error:
@@ -430,7 +432,7 @@ class WriteAheadLog:
         self._file = file
         self._page_bytes = page_bytes
         self._copied_index = _last_index(db)
-        self._verified: dict[int, int] = {}  # a CRC of each piece that `verify` has accepted, by its first frame
+        self._verified: dict[int, int] = {}  # a CRC of each chunk that `verify` has accepted, by its first frame
         self._filled = 0  # the offset up to which `_fill_ahead` has nothing more to do
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""

@@ -173,7 +173,7 @@ def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, mo
 
 
 def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, monkeypatch):
-    monkeypatch.setattr(upload, "PATIENCE", 0.1)
+    monkeypatch.setattr(upload, "REQUEST_TIMEOUT", 0.1)
     monkeypatch.setattr(archiving, "GIVE_UP_AFTER", 10**6)
     with cluster(tmp_path, archive=archive, options=Options(archive_interval=0.05)) as nodes:
         uploaded(*nodes)

@@ -476,7 +476,7 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
     with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as one:
         with monkeypatch.context() as patched:
             patched.setattr(disk_space, "reserve_of", lambda folder: (free, disk_space.RESERVE))
-            with pytest.raises(ReplidictError, match="the node needs 8 MiB to go on"):
+            with pytest.raises(ReplidictError, match="the node reserves 8 MiB"):
                 snapshot.create(leader.store.file.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()
             free += 2 * source.made[0].size

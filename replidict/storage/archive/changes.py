@@ -40,7 +40,7 @@ class KeyHistory:
         self._codec = codec
         self._replay: Replay | None = None
         self.gaps: list[str] = []
-        """Says where changes may be missing."""
+        """Messages that say where changes may be missing."""
 
     def is_fully_labelled(self) -> bool:
         """Whether every value of a custom codec has a label."""
@@ -58,6 +58,7 @@ class KeyHistory:
                 self.gaps.append(str(error))
 
     def _read_part(self, source: Contents, progress: Progress) -> None:
+        """Replay one part of the archive. After each gap in its log, continue from the next snapshot."""
         bases: list[SnapshotFile] = []  # the first snapshot after each gap
         for base in source.snapshots:
             if not bases or base.index > source.reach(bases[-1].index):
@@ -67,7 +68,8 @@ class KeyHistory:
             if done:
                 self.gaps += gap_after(source, reached)
             reached = source.reach(base.index)
-            replay = self._jump_to(source, base, share_of(progress, done / len(bases), (done + 1) / len(bases)))
+            share = share_of(progress, done / len(bases), (done + 1) / len(bases))
+            replay = self._jump_to(source, base, share)
             replay.run(reached, partial(self._report_entry, replay))
         if reached < source.last_index:
             raise history_lost(source, self._codec, "the latest changes")
@@ -85,10 +87,14 @@ class KeyHistory:
         self._replay = replay
         found: list[StoredVersion] = []
         for key, item in replay.items.items():
-            if self._wanted(key) and known.pop(key, None) != (item.key, item.revision):
+            if not self._wanted(key):
+                continue
+            old_version = known.pop(key, None)
+            if old_version != (item.key, item.revision):
                 was_restored = before is not None and item.revision <= before
                 revision = replay.revision if was_restored else item.revision
                 found.append(StoredVersion(item.key, revision, None, "set", item.value, before))
+        # The keys that are left in `known` are not in the snapshot.
         found += (StoredVersion(key, replay.revision, None, "delete", None, before) for key, _ in known.values())
         for version in sorted(found, key=lambda each: each.revision):
             self._report(version)
@@ -99,7 +105,7 @@ class KeyHistory:
         seconds = None if replay.stamp is None else replay.stamp.time
         for part in replay.take_events():
             changes: Iterable[KeyChange] = (each for each in part if self._wanted(canonical_key(each.key)))
-            if not isinstance(part, Removal):  # that may be huge, and has each key once
+            if not isinstance(part, Removal):  # a `Removal` may be huge, and never repeats a key
                 changes = {(each.revision, canonical_key(each.key)): each for each in changes}.values()
             for each in changes:
                 kind = "delete" if each.kind == "clear" else each.kind

@@ -26,24 +26,26 @@ class CheckedArchive(NamedTuple):
 
 
 def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
-    """Check an archive. Raises `StorageError` only if a file is pruned meanwhile, so that `reading` begins again."""
+    """Check an archive. Raises `StorageError` only if a file is pruned meanwhile; `reading` then retries."""
     damage = [f"{source.place}/{file.name} is damaged" for file in source.unreadable]
-    checks = [partial(source.load, file) for file in source.snapshots if file is not BEGINNING]
+    loads = [partial(source.load, file) for file in source.snapshots if file is not BEGINNING]
     reads = [partial(source.read, file) for file in source.segments]
-    for done, check in enumerate(checks + reads, 1):
+    checks = loads + reads
+    for done, check in enumerate(checks, 1):
         with _noting(damage):
             check()
-        progress(done / (len(checks) + len(reads)) / 2)
+        progress(done / len(checks) / 2)
     latest = None
     with _noting(damage):
         latest = state_at(source, None, DEFAULT_CODEC, share_of(progress, 0.5, 1))
     ends = sorted({source.reach(file.index) for file in source.snapshots})
-    return CheckedArchive(source, latest, damage, [gap for end in ends for gap in gap_after(source, end)])
+    gaps = [gap for end in ends for gap in gap_after(source, end)]
+    return CheckedArchive(source, latest, damage, gaps)
 
 
 @contextmanager
 def _noting(damage: list[str]) -> Iterator[None]:
-    """Add an error of the block to the list. It replaces a shorter message about the same file."""
+    """Catch the block's error, and add its message to `damage`, in place of any shorter one about the same file."""
     try:
         yield
     except (HistoryLost, StorageError) as error:

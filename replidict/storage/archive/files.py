@@ -47,12 +47,12 @@ class Owner(NamedTuple):
     """The cluster that a file belongs to. A field is empty if it is unknown, and may be only the beginning of an id."""
 
     identity: str = ""
-    """A random id from when the cluster was founded, which `restore` and `recover` keep."""
+    """A random id from when the cluster was created, which `restore` and `recover` keep."""
     cluster_id: str = ""
-    """The id that `status` shows. Clusters that were founded at the same addresses have the same one."""
+    """The id that `status` shows. Clusters that were created at the same addresses have the same one."""
 
     def may_be(self, other: Owner) -> bool:
-        """Whether both agree, as far as they are known."""
+        """Whether both may be the same cluster: their ids agree as far as they are known."""
         return all(one.startswith(two) or two.startswith(one) for one, two in zip(self, other, strict=True))
 
 
@@ -112,12 +112,12 @@ def listing(names: Iterable[str]) -> Files:
 
 
 def local_time(seconds: float) -> str:
-    """Format a time for people. It is local, like a time that they type, and has its offset."""
+    """Format a Unix time for messages, as a local time with its offset from UTC."""
     return dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone().isoformat(" ", "seconds")
 
 
 def format_time(seconds: float) -> str:
-    """Return a time as the names of files have it."""
+    """Format a Unix time for a file name."""
     return time.strftime(_TIME, time.gmtime(seconds))
 
 
@@ -175,7 +175,7 @@ def read_segment(
         raise StorageError(f"{where}: can't be read: {error}") from error
     rest = content[len(MAGIC) + 4 :]
     if content[: len(MAGIC)] != MAGIC:
-        raise StorageError(f"{where}: damaged, or written by a newer release: it doesn't begin as a segment does")
+        raise StorageError(f"{where}: damaged, or written by a newer release: it lacks the header of a log segment")
     if not is_intact(content):
         raise StorageError(f"{where}: damaged: its checksum is wrong")
     stream = zlib.decompressobj()
@@ -183,5 +183,7 @@ def read_segment(
     if check is not None:
         check(Owner(*stream.unused_data.decode().split(" ")[:2]), where)
     if (entries[0].index, len(entries)) != (file.first, file.last - file.first + 1):
-        raise StorageError(f"{where}: damaged: it has the log entries {entries[0].index} to {entries[-1].index}")
+        raise StorageError(
+            f"{where}: damaged: it has the log entries {entries[0].index} to {entries[-1].index}, unlike its name"
+        )
     return entries

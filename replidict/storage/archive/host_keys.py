@@ -74,6 +74,7 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def _read_lines() -> Iterator[HostLine]:
+    """Yield the lines of all `FILES` that exist, except comments and empty lines."""
     for name in FILES:
         file = Path(os.path.expanduser(os.path.expandvars(name)))
         data = b""
@@ -112,7 +113,7 @@ class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # para
         self._revoked = {line.key: line for line in lines if line.marker == _REVOKED}
         listed = [line for line in lines if line.marker != _REVOKED]
         self._own = [line for line in listed if any(map(line.names, names))]
-        self._vouching = self._own or listed  # rule 3
+        self._vouching = self._own or listed  # a line without a port can vouch for a server on any port
 
     def transport(self, *arguments: Any, **named: Any) -> paramiko.Transport:
         """Return a transport that asks a server with several keys for one that can be checked. The types of listed keys
@@ -130,12 +131,13 @@ class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # para
 
     def missing_host_key(self, client: paramiko.SSHClient, hostname: str, key: paramiko.PKey) -> None:
         """Raise an error unless the server is trusted. paramiko calls this before it sends any credentials."""
-        shown = {"": key.get_base64(), _AUTHORITY: _authority_of(key, self._host)}
-        for each in shown.values():
+        # What the server has presented, by the marker of the lines that could vouch for it.
+        presented = {"": key.get_base64(), _AUTHORITY: _authority_of(key, self._host)}
+        for each in presented.values():
             if each in self._revoked:
                 line = self._revoked[each]
                 raise self._refusal(f"is revoked in line {line.number} of {line.file}", "Give the server a new key")
-        if any(shown.get(line.marker) == line.key for line in self._vouching):
+        if any(presented.get(line.marker) == line.key for line in self._vouching):
             return
         if self._own:
             raise self._mismatch(self._own[0])
@@ -186,6 +188,7 @@ def _authority_of(key: paramiko.PKey, host: str) -> str | None:
 
 
 def _remember(name: str, key: paramiko.PKey) -> None:
+    """Add a new server's key to `known_hosts`, or keep it in memory if that fails. Logs a warning either way."""
     line = f"{name} {key.get_name()} {key.get_base64()}"
     try:
         _add_to_known_hosts(line)

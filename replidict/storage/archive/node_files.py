@@ -89,14 +89,13 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
             except (KeyError, schema.Damage, *FAILURES):
                 index = UNREADABLE
                 node_id = ""
-            found.append(
-                (SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, int(match[1]), parse_time(match[2])), node_id)
-            )
+            file = SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, revision=int(match[1]), time=parse_time(match[2]))
+            found.append((file, node_id))
     return sorted(found, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
 
 
 def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
-    """Return those of the `automatic_snapshots` that the node with these ids has taken, or may have."""
+    """Return the `automatic_snapshots` of the node that has had these ids, and those that can't be read."""
     return [file for file, node_id in automatic_snapshots(directory) if not node_id or node_id in ids]
 
 

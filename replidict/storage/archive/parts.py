@@ -1,9 +1,10 @@
-"""The parts of an archive that members upload to: one folder for each cluster.
+"""An archive that members upload to has one folder, called a *part*, for each cluster. A cluster that is restored or
+recovered begins a new part.
 
 Rules:
 
 1. A part is named by its number, the cluster's random identity, and its id. `restore` and `recover` keep the identity,
-   and renew the id. A cluster that is founded again at the same addresses may have the same id, but not the identity.
+   and renew the id. A cluster that is created again at the same addresses may have the same id, but not the identity.
 2. Readers get the latest part. They are warned of its *rivals*: parts that were still written when it had begun. The
    latest part may then be that of a trial copy, but it is more often that of a successor, and both look the same.
    Only if two parts have the highest number, none is the latest, and a person must choose.
@@ -79,11 +80,10 @@ def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
 
 
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:
-    """Return the rivals of the last of these parts (rule 2). The time of a segment is rounded up."""
+    """Return the earlier parts that have the same number as the last one, or were still written after it had begun."""
     *earlier, last = parts
-    return [
-        part for part in earlier if part.number == last.number or parts[part].files.written >= parts[last].began + 2
-    ]
+    clearly_later = parts[last].began + 2  # the time of a segment is rounded up
+    return [part for part in earlier if part.number == last.number or parts[part].files.written >= clearly_later]
 
 
 def describe_parts(archive: ArchivePlace, parts: dict[Part, PartContent], chosen: list[Part]) -> str:

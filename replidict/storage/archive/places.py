@@ -39,7 +39,7 @@ class ArchivePlace(Protocol):
         """Return a context manager that provides a file on this machine's file system, for reading."""
 
     def written_at(self, name: str) -> float | None:
-        """Return when a file was written, by the clock of the storage, or None if that can't tell."""
+        """Return when a file was written, by the clock of the storage, or None if it doesn't record that."""
 
     def write(self, name: str, content: bytes | Path) -> None:
         """Durably store these bytes, or a copy of this file. The name appears only once the file is complete."""
@@ -48,7 +48,7 @@ class ArchivePlace(Protocol):
         """Remove a file, if it exists."""
 
     def sub(self, name: str) -> ArchivePlace:
-        """Return the place that a subfolder is."""
+        """Return the place for a subfolder."""
 
 
 class Folder(ArchivePlace):

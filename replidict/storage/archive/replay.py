@@ -50,7 +50,7 @@ T = TypeVar("T")
 When: TypeAlias = int | dt.datetime | None
 
 TRIES = 5
-"""How often a read begins if files vanish under it, because they are being merged or pruned."""
+"""How often a read is attempted if files disappear during it, because they are being merged or pruned."""
 
 _NEVER = 2**63 - 1
 
@@ -61,7 +61,7 @@ def has_vanished(error: Exception) -> bool:
 
 
 def reading(location: str | os.PathLike[str], read: Callable[[Contents], T]) -> T:
-    """Call `read` with what an archive contains now."""
+    """Call `read` with the current contents of an archive. Retry if a file is deleted while it is being read."""
     for _ in range(TRIES - 1):
         try:
             return read(open_source(location))
@@ -94,7 +94,7 @@ class Replay(StateMachine):
         try:
             state, self.term = source.load(base, share_of(progress, 0, loaded))
         except StorageError as error:
-            raise StorageError(f"{error}. {_without(source, base)}") from error.__cause__
+            raise StorageError(f"{error}. {_advice_without(source, base)}") from error.__cause__
         self.restore(state)
         self._digest = NoDigest()
         self.stamp: Stamp | None = None
@@ -110,7 +110,7 @@ class Replay(StateMachine):
         self._base = base
         self._values = value_file.ValueFile()
         self.rose_at: int | None = None
-        """The index of the first entry since the last write that closed the way back to an earlier release."""
+        """The index of the first entry since the last write that raised the feature level, or None."""
         self._written: float | None = None  # when the last revision was made
 
     def describe(self) -> str:
@@ -125,7 +125,7 @@ class Replay(StateMachine):
         return describe_state(self._revision, self.source.owner.cluster_id, when)
 
     def refuse_if_ambiguous(self) -> None:
-        """Raise `HistoryLost` unless data may be replaced with this state (rule 5)."""
+        """Raise `HistoryLost` if the requested time may also mean another state. Call this before replacing data."""
         if self.ambiguity is not None:
             raise_copy(self.ambiguity)
 
@@ -221,33 +221,36 @@ class Replay(StateMachine):
             ) from error.__cause__
 
     def _apply_entry(self, entry: Entry) -> None:
+        """Apply one entry, and keep track of when it was written, and of whether it has raised the feature level."""
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp = stamp
             # By a clock that was behind, keys would seem to have expired, and a revert would not bring them back.
             if stamp.time >= self._latest - TOLERANCE and not is_impossible(stamp.time, self._now):
                 self._latest = max(self._latest, stamp.time)
                 self.epoch = stamp.time - stamp.cluster_ms / 1000
-        before = self._revision
-        level = self.level
+        old_revision = self._revision
+        old_level = self.level
         try:
             self.apply(entry.index, entry.command)
-        finally:
-            if self._revision != before and self.stamp is not None:
+        finally:  # `_AtLimit` may interrupt the entry after some of its changes
+            has_new_revision = self._revision != old_revision
+            if has_new_revision and self.stamp is not None:
                 self._written = self.stamp.time
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
-            if self._revision != before or (is_write and self._limit == _NEVER):
+            if has_new_revision or (is_write and self._limit == _NEVER):
                 self.rose_at = None
-            elif self.level > level >= OLDEST.level and self.rose_at is None:
+            elif self.level > old_level >= OLDEST.level and self.rose_at is None:
                 self.rose_at = entry.index
         self.term = entry.term
 
 
 def describe_state(revision: int, cluster_id: str, when: str) -> str:
-    """Name a state for the person who is about to go back to it."""
+    """Describe a state for the user who is about to restore it or revert to it."""
     return f"revision {revision} of the cluster {cluster_id or '(unknown)'}, {when}"
 
 
-def _without(source: Contents, base: SnapshotFile) -> str:
+def _advice_without(source: Contents, base: SnapshotFile) -> str:
+    """Return advice on how to do without a snapshot that can't be read."""
     others = ", ".join(str(file.revision) for file in source.snapshots if file is not base)
     if not others:
         return "There is no other snapshot"
@@ -278,6 +281,7 @@ def state_at(source: Contents, when: When, codec: Codec, progress: Progress = no
 
 
 def _state_in_any_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
+    """Look for a state in the latest part of the archive, and then in those from before a restore, newest first."""
     try:
         return _state_in_part(source, when, codec, progress)
     except HistoryLost:
@@ -306,30 +310,43 @@ def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
     if when is None or not latest.snapshots:
         return False
     first = latest.snapshots[0]
-    return when < first.revision if isinstance(when, int) else when.timestamp() <= min(earlier.written, first.time + 1)
+    if isinstance(when, int):
+        return when < first.revision
+    return when.timestamp() <= min(earlier.written, first.time + 1)
 
 
 def _state_in_part(source: Contents, when: When, codec: Codec, progress: Progress) -> Replay:
     if isinstance(when, int):
-        base = next((file for file in reversed(source.snapshots) if file.revision <= when), None)
-        if base is None:
-            raise history_lost(source, codec, f"revision {when}")
-        replay = Replay(source, base, codec, progress, when)
-        replay.run(source.reach(base.index))
-        if replay.revision < when:
-            replay.discard()
-            raise history_lost(source, codec, f"revision {when}", replay)
-        return replay.before_rise()
+        return _state_at_revision(source, when, codec, progress)
     if when is None:
         return _state_at_index(source, source.last_index, when, codec, progress)
+    return _state_at_time(source, when, codec, progress)
+
+
+def _state_at_revision(source: Contents, revision: int, codec: Codec, progress: Progress) -> Replay:
+    """Replay the log from the newest snapshot that is not beyond `revision`."""
+    base = next((file for file in reversed(source.snapshots) if file.revision <= revision), None)
+    if base is None:
+        raise history_lost(source, codec, f"revision {revision}")
+    replay = Replay(source, base, codec, progress, revision)
+    replay.run(source.reach(base.index))
+    if replay.revision < revision:
+        replay.discard()
+        raise history_lost(source, codec, f"revision {revision}", replay)
+    return replay.before_rise()
+
+
+def _state_at_time(source: Contents, when: dt.datetime, codec: Codec, progress: Progress) -> Replay:
+    """Find the log index that a time stands for, even if a clock was wrong, and return the state there."""
     seconds = when.timestamp()
     marks = _stamps_around(source, seconds)
-    ends = ends_at(marks, seconds, time.time(), source.last_index)
+    ends = ends_at(marks, seconds, time.time(), source.last_index)  # empty unless a clock was wrong
     if len(ends) == 1:
-        logger.warning("%s has times from a wrong clock, so it dates those writes by the others", source.name)
-        before = [mark.entry for mark in marks if mark.entry <= ends[0]]
-        index = ends[0] if before and source.reach(before[-1]) >= ends[0] else None
-        return _state_at_index(source, index, when, codec, progress)
+        logger.warning("%s has times from a wrong clock, so they are estimated from the other writes", source.name)
+        [end] = ends
+        before = [mark.entry for mark in marks if mark.entry <= end]
+        is_archived = bool(before) and source.reach(before[-1]) >= end
+        return _state_at_index(source, end if is_archived else None, when, codec, progress)
     ambiguity = _ambiguity(source, ends, when, codec) if ends else None
     try:
         replay = _state_at_index(source, _index_at(source, seconds), when, codec, progress)
@@ -381,7 +398,7 @@ def _state_at_index(
     base = None if index is None else _base_for(source, index)
     if index is None or base is None:
         if when is not None and source.segments and not any(file.time for file in source.segments):
-            what += ", or can't tell: below feature level 5, writes have no time, so give a revision"
+            what += ", or can't find it: below feature level 5, writes have no time, so give a revision"
         raise history_lost(source, codec, what)
     replay = Replay(source, base, codec, progress)
     replay.run(index)
@@ -391,29 +408,34 @@ def _state_at_index(
 
 
 def _index_at(source: Contents, seconds: float) -> int | None:
-    """Return the last index at a time (rule 3), or None if that is unknown."""
+    """Return the index of the last entry that was certainly written by this time, or None if that is unknown."""
     index = source.last_index
     is_known = seconds >= time.time()
     later = next((file for file in source.segments if file.time > seconds), None)
     if later is not None:
-        doubtful: Stamp | None = None  # the writes of this second, which follow `index`, may be too late
+        is_doubtful = False  # whether the writes after `index`, which share a stamp, may be too late
         for at, stamp in _stamps(source, later.first - 1):
-            if doubtful is not None and not (0 < stamp.previous <= seconds):
+            previous_is_in_time = 0 < stamp.previous <= seconds
+            if is_doubtful and not previous_is_in_time:
                 break
-            is_known = is_known or doubtful is not None or 0 < stamp.previous <= seconds or stamp.time <= seconds
-            doubtful, index = (stamp, at - 1) if stamp.until > seconds else (None, source.reach(at))
+            is_known = is_known or previous_is_in_time or stamp.time <= seconds
+            is_doubtful = stamp.until > seconds
+            index = at - 1 if is_doubtful else source.reach(at)
             if max(stamp.time, stamp.unadjusted) > seconds:
                 break
-    if is_known:
-        return index
-    first = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
-    if any(first <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
-        return index
+    return index if is_known or _was_reached_by(source, index, seconds) else None
+
+
+def _was_reached_by(source: Contents, index: int, seconds: float) -> bool:
+    """Whether the times of the archive's files show that the state at `index` already existed at a time."""
+    span_start = next((first for first, last in source.spans if first <= index + 1 and index <= last), index + 1)
+    if any(span_start <= file.first <= index and 0 < file.time <= seconds for file in source.segments):
+        return True
+    # Otherwise, an earlier snapshot must have the same state.
     base = max((file.index for file in source.snapshots if 0 < file.time <= seconds - 1), default=None)
-    if base is None or not first - 1 <= base <= index:
-        return None
-    unchanged = not any(cmd.changes_state(each.command) for part in source.entries(base, index) for each in part)
-    return index if unchanged else None
+    if base is None or not span_start - 1 <= base <= index:
+        return False
+    return not any(cmd.changes_state(each.command) for part in source.entries(base, index) for each in part)
 
 
 def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
@@ -422,8 +444,8 @@ def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
 
 
 def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
-    """Return the stamps that show what a time means. Damaged segments are left out, so that they don't keep anyone
-    from an earlier state."""
+    """Return the stamps that show what a time means. Damaged segments are skipped, so that earlier states can still
+    be restored."""
     after = 0
     found: list[Stamped] = []
     for file in segments_around(source.segments, seconds, time.time()):
@@ -440,21 +462,22 @@ def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
 
 def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> HistoryLost:
     """Return an error that says what the archive has instead. `ended` is a replay that has met a gap or the end."""
-    parts: dict[int, list[SnapshotFile]] = {}
+    by_reach: dict[int, list[SnapshotFile]] = {}  # the snapshots, by the last index that the log leads to from them
     for file in source.snapshots:
-        parts.setdefault(source.reach(file.index), []).append(file)
-    has = []
+        by_reach.setdefault(source.reach(file.index), []).append(file)
+    ranges = []
     current = 0
-    for last, files in parts.items():
+    for last, files in by_reach.items():
         current = files[-1].revision
         if ended is not None and ended.applied_index == last:
             current = ended.revision
         elif last > files[-1].index:
             with suppress(StorageError):
                 current = _revision_at(source, files[-1], last, codec)
-        has.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
-    text = f"{source.name} doesn't have {what}. It has {', and '.join(has) or 'no snapshot to start from'}"
-    for last in parts:
+        ranges.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
+    available = ", and ".join(ranges) or "no snapshot to start from"
+    text = f"{source.name} doesn't have {what}. It has {available}"
+    for last in by_reach:
         text += "".join(f". {each}" for each in gap_after(source, last))
     text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
     if source.earlier:

@@ -41,7 +41,7 @@ def restore(
     check_when(when)
     with suppress(OSError):  # creating the node reports that
         if parts_of(Folder(path)) or any(listing(os.listdir(path))):
-            raise StorageError(f"{path} is an archive, and a node in it would hide that. Give an empty directory")
+            raise StorageError(f"{path} is an archive, so no node can be created in it. Give an empty directory")
     if when is None and (backup := backup_at(location)):
         revision = snapshot.restore(backup, path, address, progress)
         origin = snapshot.describe(backup).origin
@@ -51,9 +51,10 @@ def restore(
     snapshot.refuse_a_node(path)
     state = reading(location, partial(best_state, when=when, codec=codec, progress=share_of(progress, 0, 0.5)))
     state.refuse_if_ambiguous()
-    if state.is_at_end and not isinstance(when, int) and (lost := state.source.lost_database):
-        state.refuse_as_latest(f"{lost} is missing")
-    snapshot.found_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
+    is_meant_as_latest = state.is_at_end and not isinstance(when, int)
+    if is_meant_as_latest and state.source.lost_database:
+        state.refuse_as_latest(f"{state.source.lost_database} is missing")
+    snapshot.create_node(path, address, partial(_write, state, share_of(progress, 0.5, 1)), state.highest_revision)
     state.discard()
     return Restored(state.source.name, state.describe())
 

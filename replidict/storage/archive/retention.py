@@ -1,4 +1,4 @@
-"""Decides which snapshots are older than `archive_retain`, although clocks may have been wrong. It reads no clock.
+"""Decides which snapshots are older than `archive_retain`, even if some file times come from a wrong clock.
 
 Rules:
 
@@ -18,7 +18,7 @@ from replidict.storage.archive.timeline import SKEW
 def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
     """Return the snapshots that were complete at least this many seconds ago, oldest first."""
     old: list[SnapshotFile] = []
-    pause = 0
+    pause = 0  # the longest later pause between two files; it may be a jump of the clock, so it doesn't count
     following: int | None = None
     for time, snapshots in reversed(_dated(files, now)):
         if following is not None:
@@ -30,7 +30,8 @@ def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
 
 
 def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
-    """Return the times of the files that are in order, each with the snapshots that count as that old (rule 1)."""
+    """Return each plausible file time in the order of the log, with the snapshots that count as that old. A snapshot
+    with an implausible time gets the next plausible one."""
     dated: list[tuple[int, list[SnapshotFile]]] = []
     undated: list[SnapshotFile] = []
     latest = 0

@@ -1,4 +1,4 @@
-"""`Contents`: what an archive contains at one moment, be it a folder, a node's directory or a single backup."""
+"""`Contents`: lists and reads the files of an archive, which may be a folder, a node's directory or a backup."""
 
 from __future__ import annotations
 
@@ -63,6 +63,7 @@ def open_source(location: str | os.PathLike[str]) -> Contents:
 
 
 def _open_place(place: ArchivePlace) -> Contents:
+    """Find out whether a place is a backup, a node's directory or an uploaded archive, and list it."""
     try:
         if isinstance(place, Folder):
             path = place.path
@@ -110,7 +111,8 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
     if not (parts := parts_of(place)):
         return _of_folder(place)
     *earlier, latest = parts
-    if len(tied := [part for part in parts if part.number == latest.number]) > 1:
+    tied = [part for part in parts if part.number == latest.number]
+    if len(tied) > 1:
         raise StorageError(
             f"{place}: several clusters have begun a part at once, so none is the latest: "
             f"{describe_parts(place, parts, tied)}. Give the right one's folder, or move the others away"
@@ -137,6 +139,7 @@ def _of_folder(place: ArchivePlace) -> Contents:
             folders.setdefault(folder, []).append(file)
     if not folders or "" in folders:
         return Contents(place, listing(folders.get("", [])))
+    # The archive is the parent of a part, or the node's directory above its history.
     found = {each.rpartition("/")[0] if part_named(each) else each.partition(f"/{HISTORY}/")[0] for each in folders}
     if len(found) > 1:
         listed = ", ".join(str(place.sub(each)) for each in sorted(found))
@@ -178,7 +181,7 @@ class Contents:
         self.written = files.written
         snapshots, self.segments = files
         if not snapshots and not self.segments:
-            raise StorageError(f"{place} is no archive: it has neither a snapshot nor a segment of the log")
+            raise StorageError(f"{place} is not an archive: it has neither a snapshot nor a segment of the log")
         self.unreadable = [file for file in snapshots if file.index == UNREADABLE]
         self.spans = _spans(self.segments)
         """The first and last index of each part of the log that has no gap."""
@@ -206,10 +209,10 @@ class Contents:
         segments = self.segments
         at = 0
         while after < last:
-            best = segments[at]
+            best = segments[at]  # segments may overlap, so pick the one that continues furthest
             while at < len(segments) and segments[at].first <= after + 1:
                 best = max(best, segments[at], key=lambda file: file.last)
-                at = at + 1
+                at += 1
             yield self.read(best)[after + 1 - best.first : last + 1 - best.first]
             after = best.last
 
@@ -243,6 +246,7 @@ def identity_in(system_rows: Mapping[str, bytes]) -> str:
 
 
 def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
+    """Return the first and the last index of each run of segments that has no gap."""
     spans: list[tuple[int, int]] = []
     for file in segments:
         if spans and file.first <= spans[-1][1] + 1:
@@ -253,8 +257,8 @@ def _spans(segments: list[SegmentFile]) -> list[tuple[int, int]]:
 
 
 class _NodeContents(Contents):
-    """A node's directory, whether or not the node runs. The committed end of its Raft log counts as a segment. If no
-    snapshot leads there, its state table counts as one.
+    """A node's directory, whether or not the node is running. The newest committed entries of its Raft log count as a
+    segment. If no snapshot can be replayed up to them, the state table counts as a snapshot.
 
     If the database is damaged, this has what can still be read.
     """
@@ -336,6 +340,7 @@ class _NodeContents(Contents):
         return listing(f"{prefix}/{name}" for name in Folder(self._path / prefix).names()).segments
 
     def _read(self, db: sqlite3.Connection) -> Files:
+        """Return the snapshots and segments of the directory, including those that the database stands in for."""
         check_format(schema.format_of(db), self._path / FILE_NAME)
         metadata = schema.read_metadata(schema.metadata_rows(db))
         ids = node_ids(metadata["identity"], metadata.get("recovered"))
@@ -359,6 +364,7 @@ class _NodeContents(Contents):
         if not is_cut_short:
             self._check_received(metadata, committed)
             self._warn_of_undecided(db, committed)
+        # Files of the history that begin after `end` are ignored.
         if not self._with_history:
             end = -inf
         elif is_cut_short:
@@ -367,6 +373,8 @@ class _NodeContents(Contents):
             (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
         segments = [each for each in self._segments(ids[-1]) if each.first <= end]
         snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
+
+        # Read the entries that only the Raft log has.
         after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
         self._tail = _intact_entries(db, after, committed)
         if after + len(self._tail) < applied.index:  # continue from the state table, which includes the damaged entry
@@ -380,8 +388,12 @@ class _NodeContents(Contents):
         if self._tail:
             segments = [*segments, SegmentFile(FILE_NAME, after + 1, committed, latest_time(self._tail))]
             segments.sort(key=lambda each: each[1:])
-        joined = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
-        if not (joined == 0 and segments) and not any(each.index >= joined for each in snapshots):
+
+        # A replay can start from the empty dict, or from a snapshot that the log continues without a gap.
+        gapless_after = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
+        has_whole_log = gapless_after == 0 and bool(segments)
+        has_usable_snapshot = any(each.index >= gapless_after for each in snapshots)
+        if not (has_whole_log or has_usable_snapshot):
             self._table = _load_table(db, applied)
             snapshots.append(SnapshotFile(FILE_NAME, applied.index, applied.revision, self._last_written()))
         return Files(sorted(snapshots, key=lambda each: each[1:]), segments)

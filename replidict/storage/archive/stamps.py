@@ -77,7 +77,7 @@ class Stamper:
         self._second = 0.0  # when the second of that write began
 
     def __call__(self, command: bytes, term: int) -> bytes:
-        """Return a command as it is to be appended in this term."""
+        """Return the command to append to the log: with a stamp if it is the first write of a second or a term."""
         if not cmd.changes_state(command):
             return command
         if command[0] > _PLAIN:  # its sender has added elements, which must not pass for a stamp
@@ -85,7 +85,8 @@ class Stamper:
         now = self._wall_clock()
         previous = self._last
         self._last = now
-        if previous <= now < self._second + 1 and term == self._term:
+        is_same_second = previous <= now < self._second + 1
+        if is_same_second and term == self._term:
             return command
         # The file's level rises before the state's. A new cluster's rises only after its first write.
         if self._store.file.format.level < LEVEL and self._store.member.pins.met_older:
@@ -96,7 +97,8 @@ class Stamper:
             previous = 0.0
         else:
             expected = self._stamp.time + (cluster_ms - self._stamp.cluster_ms) / 1000
-            if now < previous or now < expected - SET_BACK:
+            was_set_back = now < previous or now < expected - SET_BACK
+            if was_set_back:
                 unadjusted = max(previous, expected)
         self._term = term
         self._second = floor(now)

@@ -1,4 +1,6 @@
-"""Finds a time in a log whose stamps may come from wrong clocks. It reads no clock, and does no I/O.
+"""Finds the log index that belongs to a wall time, even if some of the log's time stamps come from a wrong clock.
+
+This module reads no clock, and does no I/O. See `stamps` for what a stamp contains.
 
 Rules:
 
@@ -28,7 +30,7 @@ SKEW = 2.0
 """Times that are out of order by fewer seconds than this don't contradict each other."""
 
 LOOK_AHEAD = 32
-"""How many more segments are read (rule 5). A name has only the latest time in its segment, so it can hide a jump."""
+"""How many further segments are read. A segment's name has only its latest time, so it can hide a clock's jump."""
 
 
 class Stamped(NamedTuple):
@@ -47,15 +49,19 @@ def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> 
     """Return the segments whose stamps `ends_at` needs for a time, in order (rule 5). They may overlap."""
     stamped: list[SegmentFile] = []
     for file in sorted(segments, key=lambda file: (file.first, -file.last)):
-        if file.time and not (stamped and file.last <= stamped[-1].last):
+        is_covered = bool(stamped) and file.last <= stamped[-1].last
+        if file.time and not is_covered:
             stamped.append(file)
+    # Begin with the latest segment before the time.
     earlier = list(takewhile(lambda file: file.time <= seconds, stamped))
     first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
+    # End after the last segment that may be from before the time, or that shows a wrong clock.
     last = first
     latest = 0
     for at, file in enumerate(stamped):
         latest = max(latest, file.time)
-        if file.time <= seconds + TOLERANCE or file.time < latest - TOLERANCE or is_impossible(file.time, now):
+        has_wrong_clock = file.time < latest - TOLERANCE or is_impossible(file.time, now)
+        if file.time <= seconds + TOLERANCE or has_wrong_clock:
             last = at
     return stamped[first : last + 1 + LOOK_AHEAD]
 
@@ -105,7 +111,7 @@ def _if_ahead(marks: list[Stamped], possible: list[int]) -> set[int]:
         mark = marks[at]
         earliest = min(earliest, mark.stamp.time)
         if following and following.term == mark.term and mark.stamp.time > following.time_of(mark) + TOLERANCE:
-            continue
+            continue  # the cluster's clock shows that this stamp is too late
         if mark.stamp.time < earliest + SKEW:
             trusted.add(at)
             following = mark
@@ -124,7 +130,11 @@ def _cuts(marks: list[Stamped], trusted: set[int], seconds: float, now: float) -
 
 
 def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tuple[float, float]]:
-    """Yield the earliest and the latest time at which each stamp may have been made (rule 3)."""
+    """Yield the earliest and the latest time at which each stamp may have been made.
+
+    A stamp that is not trusted is dated by the trusted ones before and after it, and by the cluster's clock. That is
+    exact within a term. Between terms the cluster's clock may have stood still, so it gives only bounds.
+    """
     ahead = (marks[at] for at in sorted(trusted))
     before: Stamped | None = None
     after = next(ahead, None)
@@ -140,9 +150,9 @@ def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tup
             earliest = latest
         elif before is not None and before.term == mark.term:
             latest = earliest
-        elif 0 <= earliest - mark.stamp.time <= TOLERANCE:
+        elif 0 <= earliest - mark.stamp.time <= TOLERANCE:  # its clock was only slightly behind
             latest = min(latest, mark.stamp.time + TOLERANCE)
-        elif 0 <= mark.stamp.time - latest <= TOLERANCE:
+        elif 0 <= mark.stamp.time - latest <= TOLERANCE:  # its clock was only slightly ahead
             earliest = max(earliest, mark.stamp.time - TOLERANCE)
         yield min(earliest, latest), latest
 
@@ -152,6 +162,7 @@ def _end_before(marks: list[Stamped], cut: int, seconds: float, last: int) -> in
     if they were made in the same second as the time, and may be later."""
     following = marks[cut] if cut < len(marks) else None
     is_same_second = cut > 0 and floor(marks[cut - 1].stamp.time) == floor(seconds)
-    if is_same_second and not (following and 0 < following.stamp.previous <= seconds):
+    last_write_is_in_time = following is not None and 0 < following.stamp.previous <= seconds
+    if is_same_second and not last_write_is_in_time:
         return marks[cut - 1].entry - 1
     return last if following is None else following.entry - 1

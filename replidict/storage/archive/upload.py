@@ -1,4 +1,4 @@
-"""Brings a cluster's part of an archive up to date, and keeps it small.
+"""Uploads a cluster's log and snapshots to its folder in an archive (its *part*), and deletes the outdated files.
 
 Every 60 small segments are uploaded again as one, so a week has about a thousand files, which is one listing on S3.
 
@@ -67,8 +67,8 @@ TIDY_EVERY = 60.0
 READERS_GRACE = 120.0
 REST = 5  # after a snapshot could not be uploaded, the node waits this many times as long as making it took
 
-PATIENCE = 30.0  # after how many seconds a request counts as hanging, besides the time for its bytes
-SLOWEST = 256 * 1024  # in bytes per second
+REQUEST_TIMEOUT = 30.0  # after how many seconds a request counts as hanging, besides the time for its bytes
+SLOWEST_RATE = 256 * 1024  # in bytes per second
 
 UNKNOWN_TERM = "x"
 
@@ -90,7 +90,7 @@ class UploadOrigin(Protocol):
     """How to replace this node with one that is restored from the archive."""
 
     def facts(self) -> NodeFacts:
-        """Return the present facts."""
+        """Return the node's current ids, applied index and revision."""
 
     def replays_from_start(self) -> bool:
         """Whether the state follows from the log alone."""
@@ -136,11 +136,11 @@ class Uploader:
         self._part: ArchivePlace | None = None  # None until the archive was listed
         self._files = Files([], [])
         self._end = 0  # the last entry in the part
-        self._is_whole = False  # whether the state at `_end` can be restored
+        self._is_restorable = False  # whether the state at `_end` can be restored
         self._small: list[tuple[SegmentFile, int]] = []  # the segments to merge, with the sizes of their commands
         self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
-        self._snapshot_not_before = -inf  # for one that is merely due
-        self._rests_until = -inf  # for any, after one was made in vain
+        self._snapshot_not_before = -inf  # delays a snapshot that is due, but not needed for a restore
+        self._rests_until = -inf  # delays any snapshot, after the upload of one has failed
         self._later: list[Part] = []  # other clusters' parts that are not older than this one's
         self._present_request: _RequestTime | None = None
         self._is_stopped = False
@@ -182,9 +182,10 @@ class Uploader:
 
     @contextmanager
     def _request(self, size: int = 0) -> Iterator[None]:
+        """Time a request of `size` bytes for `is_overdue`. If it fails, the archive will be listed again."""
         if self._is_stopped:
             raise ClosedError("this node has stopped")
-        self._present_request = _RequestTime(began=clock(), allowed_seconds=PATIENCE + size / SLOWEST)
+        self._present_request = _RequestTime(began=clock(), allowed_seconds=REQUEST_TIMEOUT + size / SLOWEST_RATE)
         try:
             yield
         except BaseException:
@@ -199,7 +200,7 @@ class Uploader:
     # -- finding the part ---------------------------------------------------------------------------------------------
 
     def _survey(self) -> None:
-        """Find out what this cluster's part has, and withdraw `reached` unless that confirms it."""
+        """List this cluster's part. Reset `reached` to 0 unless all that was uploaded can still be restored."""
         self.forget()
         before = self._end
         is_confirmed = False
@@ -209,16 +210,16 @@ class Uploader:
             self._files = listing(self._sizes.keys() - self._damaged)
             self._end = self._files.end
             base = self._files.snapshots[-1].index if self._files.snapshots else 0
-            self._is_whole = (
-                all(last <= base for _, last in _gaps(self._files))
-                and listing(self._damaged).end <= base
-                and (bool(self._end) or (is_first and self._origin.replays_from_start()))
-            )
+            has_gap = any(last > base for _, last in _gaps(self._files))
+            needs_damaged_file = listing(self._damaged).end > base
+            self._is_restorable = not has_gap and not needs_damaged_file
+            if self._is_restorable and not self._end:  # the part is empty
+                self._is_restorable = is_first and self._origin.replays_from_start()
             self._small = [each for each in self._small if each[0].last <= self._end]
             logged = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
             self._log_bytes = max(self._log_bytes, logged)
             self._part = part
-            is_confirmed = self._is_whole and self._end >= max(before, 1)
+            is_confirmed = self._is_restorable and self._end >= max(before, 1)
         finally:
             if not is_confirmed:
                 self.reached = 0
@@ -233,13 +234,15 @@ class Uploader:
         facts = self._origin.facts()
         identity = facts.identity[:ID_LENGTH]
         cluster_id = facts.cluster_id[:ID_LENGTH]
-        own = next((part for part in reversed(parts) if part[1:] == (identity, cluster_id)), None)
+        own_parts = [part for part in parts if part.identity == identity and part.cluster_id == cluster_id]
+        own = own_parts[-1] if own_parts else None
         if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
             raise StorageError(
                 f"it has the data of another cluster, and is left as it is. {self._origin.restore_advice}"
             )
         if own is None or not self._continues(parts[own].files):
-            own = Part(max((part.number for part in parts), default=0) + 1, identity, cluster_id)
+            highest_number = max((part.number for part in parts), default=0)
+            own = Part(highest_number + 1, identity, cluster_id)
             if parts and own != self._begun:
                 self._warn_of_hidden_writes(*max(parts.items()))
             self._begun = own
@@ -250,7 +253,8 @@ class Uploader:
                 "is only a trial copy, stop it and delete its part", self, later[-1].name, own.name,
             )  # fmt: skip
         self._later = later
-        return self._archive.sub(own.name), parts[own].sizes if own in parts else {}, not parts
+        sizes = parts[own].sizes if own in parts else {}
+        return self._archive.sub(own.name), sizes, not parts
 
     def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:
         """Log if the part that readers have got so far has writes that this cluster lacks."""
@@ -279,6 +283,7 @@ class Uploader:
                         self._damaged.add(name)
 
     def _has_wrong_size(self, name: str, size: int, unit: int = 1) -> bool:
+        """Whether a file is empty, or lacks its known size. If none is known, any multiple of `unit` is right."""
         return not size or size != self._intact_sizes.get(name, size - size % unit)
 
     def _check_segment(self, part: ArchivePlace, file: SegmentFile) -> None:
@@ -297,7 +302,8 @@ class Uploader:
             unread = unread[-half:] + random.SystemRandom().sample(unread[:-half], half)
         for file in unread:
             self._check_segment(part, file)
-        if self._files.snapshots and (newest := self._files.snapshots[-1]).name not in self._intact_sizes:
+        newest = self._files.snapshots[-1] if self._files.snapshots else None
+        if newest is not None and newest.name not in self._intact_sizes:
             with self._request():
                 size = declared_size(part, newest)
             if not 0 < size <= self._sizes[newest.name]:
@@ -314,7 +320,7 @@ class Uploader:
         return facts.identity.startswith(part.identity) and facts.revision >= first_revision
 
     def _continues(self, files: Files) -> bool:
-        """Whether this node's log leads to the end of these files (rule 3)."""
+        """Whether this node has applied the last entry of these files, with the same term as far as that is known."""
         end = files.end
         if end > self._origin.facts().applied:
             self._origin.catch_up()
@@ -322,17 +328,18 @@ class Uploader:
         return end <= self._origin.facts().applied and len(tags) <= 1
 
     def _tag(self, index: int) -> str:
+        """Return the end of a file's name, which identifies the term of its last entry."""
         term_id = self._origin.term_id(index)
         return UNKNOWN_TERM if term_id is None else f"{zlib.crc32(term_id.encode()):08x}"
 
     # -- uploading ----------------------------------------------------------------------------------------------------
 
     def upload(self, until: int) -> None:
-        """See to it that the archive has the state at this index, or a later one."""
+        """Upload the log up to this index. If that would not be enough to restore from, upload a snapshot."""
         if self._part is None:
             self._survey()
         before = self._end
-        if not (self._is_whole and self._append(until)):
+        if not (self._is_restorable and self._append(until)):
             self._upload_snapshot()
         self.reached = max(self.reached, until)
         if self._end > before:
@@ -357,23 +364,31 @@ class Uploader:
     def _append(self, until: int) -> bool:
         """Upload the log up to this index. Returns False if this node no longer has it."""
         while self._end < until:
-            if not (entries := self._read(self._end, until, SEGMENT_BYTES)):
+            entries = self._read(self._end, until, SEGMENT_BYTES)
+            if not entries:
                 return False
             file = self._write_segment(entries)
             size = sum(len(entry.command) for entry in entries)
-            is_next = bool(self._small) and self._small[-1][0].last == self._end
-            self._small = [*(self._small if is_next else ()), (file, size)] if size < SEGMENT_BYTES / 2 else []
+            # Only consecutive small segments can be merged later.
+            follows_small = bool(self._small) and self._small[-1][0].last == self._end
+            if size >= SEGMENT_BYTES / 2:
+                self._small = []
+            elif follows_small:
+                self._small.append((file, size))
+            else:
+                self._small = [(file, size)]
             self._end = file.last
-            self._log_bytes = self._log_bytes + size
+            self._log_bytes += size
         return True
 
     def _read(self, after: int, last: int, limit: float) -> list[Entry]:
         """Return the entries in this range that the node has, or their first `limit` bytes or so."""
         entries: list[Entry] = []
         while after < last and limit > 0 and (more := self._origin.entries_after(after)):
-            entries += (more := more[: last - after])
+            more = more[: last - after]
+            entries += more
             after = more[-1].index
-            limit = limit - sum(len(entry.command) for entry in more)
+            limit -= sum(len(entry.command) for entry in more)
         return entries
 
     def _write_segment(self, entries: list[Entry]) -> SegmentFile:
@@ -383,6 +398,7 @@ class Uploader:
         return file
 
     def _write(self, name: str, index: int, content: bytes | Path, size: int) -> Files:
+        """Upload a file whose last entry is at `index`, and return it as a listing of that one file."""
         assert self._part is not None
         name = name.replace(".", f"-{self._tag(index)}.")
         with self._request(size):
@@ -411,30 +427,34 @@ class Uploader:
             run = [*run, file] if is_small else []
             if len(run) == MERGE_AFTER:
                 break
-        else:
+        if len(run) < MERGE_AFTER:
             return
         entries: list[Entry] = []
         for file in run:
             found = self._read(file.first - 1, file.last, inf)
-            if len(found) <= file.last - file.first:
+            if len(found) <= file.last - file.first:  # this node no longer has all of them
                 with self._request(SMALL_FILE_BYTES):
                     found = read_segment(part, file)
-            entries[:0] = found[: entries[0].index - file.first] if entries else found
+            if entries:
+                found = found[: entries[0].index - file.first]  # segments may overlap
+            entries = found + entries
             if sum(len(entry.command) for entry in entries) >= SEGMENT_BYTES:
                 break
         self._write_segment(entries)
 
     def _upload_snapshot(self) -> None:
-        if (began := clock()) < self._rests_until:
+        """Make a snapshot and upload it. After a failed upload, wait `REST` times as long as making it took."""
+        began = clock()
+        if began < self._rests_until:
             raise ReplidictError("the last snapshot could not be uploaded, and another one will be made soon")
         with self._origin.snapshot() as made:
             self._rests_until = clock() + REST * (clock() - began)
             name = snapshot_name(made.index, made.revision, self._now())
-            if self._is_whole:
+            if self._is_restorable:
                 self._append(made.index)
             self._write(name, made.index, made.path, made.size)
         self._end = made.index
-        self._is_whole = True
+        self._is_restorable = True
         self._log_bytes = 0
         self._rests_until = -inf
         self._note_gap()
@@ -447,8 +467,8 @@ class Uploader:
         since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
         length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
         # Names have whole seconds, and one may be from a clock that was ahead.
-        is_due = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
-        is_due = is_due or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
+        is_old = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
+        is_due = is_old or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
         if is_due and index < self._end and clock() >= self._snapshot_not_before:
             self._snapshot_not_before = clock() + self._every(SNAPSHOT_RETRY)
             try:
@@ -483,6 +503,7 @@ class Uploader:
             self._prune(part)  # the archive may have failed because it is full
 
     def _prune(self, part: ArchivePlace) -> None:
+        """Delete unfinished, expired and merged files. If that takes too long, make the next `tidy` due at once."""
         base = self._oldest_needed(part)
         self._small = [each for each in self._small if each[0].last > base]  # or merging would bring them back
         needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
@@ -497,7 +518,8 @@ class Uploader:
                 break
 
     def _oldest_needed(self, part: ArchivePlace) -> int:
-        """Return the index of the snapshot from which the part must be kept, or 0 (rule 6)."""
+        """Return the index of the newest snapshot that is older than `archive_retain`, or 0. This node's clock may be
+        wrong, so the file times of the storage must confirm that age."""
         retain = self._options.archive_retain
         old = [file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)]
         if not old:
@@ -545,10 +567,10 @@ def _gaps(files: Files) -> list[tuple[int, int]]:
 
 def _expired(files: Files, base: int) -> list[str]:
     """Return the files that no state from the snapshot with the index `base` on needs, oldest first."""
-    found = [(file.index + 0.5, file.name) for file in files.snapshots if file.index < base]
-    return [
-        name for _, name in sorted(found + [(file.last, file.name) for file in files.segments if file.last <= base])
-    ]
+    # A snapshot is sorted after the segment that ends at its index.
+    snapshots = [(file.index + 0.5, file.name) for file in files.snapshots if file.index < base]
+    segments = [(file.last, file.name) for file in files.segments if file.last <= base]
+    return [name for _, name in sorted([*snapshots, *segments])]
 
 
 def _merged(files: Files, before: float) -> list[str]:

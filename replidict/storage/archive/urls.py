@@ -1,4 +1,4 @@
-"""Where an archive is: a folder, or a URL that fsspec opens.
+"""Opens the location of an archive: a local folder, or a URL that fsspec supports, such as that of an S3 bucket.
 
 Rules:
 
@@ -48,7 +48,7 @@ OBJECT_STORES = {
     **dict.fromkeys(("gs", "gcs"), "gcsfs"),
     **dict.fromkeys(("az", "abfs"), "adlfs"),
 }
-"""The protocols of rule 4, and the packages with their drivers."""
+"""The protocols on which a file appears only once it is complete, and the packages with their drivers."""
 
 SFTP = ("sftp", "ssh")
 _PACKAGES = OBJECT_STORES | dict.fromkeys(SFTP, "paramiko")
@@ -167,6 +167,7 @@ class _FileSystem:
         given = _query(match[4])
         self._options = {name: _parse_option(name, text) for name, text in given.items()}
         user, _, password = (match[2] or "").partition(":")
+        # Drivers may quote credentials in their errors, so collect the texts that `opened` must mask.
         hidden = [text for name, text in given.items() if _is_secret(name, text)]
         hidden.append(password if self.protocol in SFTP else password or user)
         self._hidden = sorted({form for text in hidden if len(text) > 3 for form in (text, unquote(text))}, key=len)
@@ -177,15 +178,15 @@ class _FileSystem:
         elif user and self.protocol in SFTP:  # fsspec would not decode them
             self._url = self.shown
             self._options |= {"username": unquote(user)} | ({"password": unquote(password)} if password else {})
-        for text in self._slips(match):
+        for text in self._mistakes(match):
             _warn(f"{self.shown}: {text}")
         self._opened: tuple[Any, str] | None = None
         self._opened_at: float | None = None
         self._credentials: object = None  # `_aws_settings` at that time
 
-    def _slips(self, match: re.Match[str]) -> Iterator[str]:
-        """Describe what the URL doesn't say as it seems to be meant. Its reading must stay, or a released program would
-        lose its archive."""
+    def _mistakes(self, match: re.Match[str]) -> Iterator[str]:
+        """Describe likely mistakes in the URL. They are not corrected, because an existing program would then lose
+        its archive."""
         if re.search("[&#]", match[3]):
             if self._url == self.shown or (self.protocol in SFTP and "#" in match[3]):
                 yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
@@ -202,6 +203,7 @@ class _FileSystem:
                 yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:
+        """Create a driver. Returns fsspec's file system, and the archive's path in it."""
         import fsspec
 
         from replidict.storage.archive.driver_loop import driver_loop
@@ -227,7 +229,7 @@ class _FileSystem:
         return files, root.rstrip("/")
 
     def _is_worth_replacing(self) -> bool:
-        """Whether a driver that has failed should be replaced (rule 5)."""
+        """Whether to replace a failed driver. That of an object store is costly, and reconnects by itself."""
         if self._opened_at is None or clock() >= self._opened_at + REPLACE_AFTER:
             return True
         return self._credentials != _aws_settings()
@@ -358,19 +360,19 @@ class RemoteFolder(ArchivePlace):
     @override
     def write(self, name: str, content: bytes | Path) -> None:
         with self._system.opened() as (files, root):
-            first = f"{root}{self._folder}/{name}"
-            target = first
-            if self._system.protocol not in OBJECT_STORES:
+            target = f"{root}{self._folder}/{name}"
+            written = target
+            if self._system.protocol not in OBJECT_STORES:  # readers must not see an incomplete file
                 files.makedirs(target.rpartition("/")[0], exist_ok=True)
-                first = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
+                written = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
             if isinstance(content, bytes):
-                files.pipe_file(first, content)
+                files.pipe_file(written, content)
             elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
-                files.put_file(str(content), first, chunksize=CHUNK_BYTES)
+                files.put_file(str(content), written, chunksize=CHUNK_BYTES)
             else:
-                files.put_file(str(content), first)
-            if first != target:
-                files.mv(first, target)
+                files.put_file(str(content), written)
+            if written != target:
+                files.mv(written, target)
 
     @override
     def remove(self, name: str) -> None:

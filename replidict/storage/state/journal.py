@@ -87,7 +87,7 @@ class Overwrites(msgspec.Struct, array_like=True):
 
     values: dict[int, NewValue] = {}
     deadlines: dict[int, bytes | None] = {}
-    """None revokes what earlier records have (rule 2)."""
+    """None cancels the deadline in earlier records, because a newer one was written to the key's own row."""
 
     def __len__(self) -> int:
         return max(len(self.values), len(self.deadlines))
@@ -127,11 +127,12 @@ class Overwrites(msgspec.Struct, array_like=True):
 
     def deadline_rows(self, positions: Iterable[int]) -> list[tuple[str, bytearray, int]]:
         """Return the rows of `kept` for those keys that have a new deadline."""
-        return [
-            (name := f"{DEADLINE_ROW}{at}", bytearray(data), named_row_crc(name, data))
-            for at in positions
-            if (data := self.deadline_at(at))
-        ]
+        rows = []
+        for at in positions:
+            if data := self.deadline_at(at):
+                name = f"{DEADLINE_ROW}{at}"
+                rows.append((name, bytearray(data), named_row_crc(name, data)))
+        return rows
 
 
 class _Packed:
@@ -335,7 +336,7 @@ class RowJournal:
 
     @property
     def takes_rows(self) -> bool:
-        """Whether the next step may use the journal (rule 5)."""
+        """Whether the next step may use the journal. It may grow to twice the size at which a merge begins."""
         return self._is_below(2)
 
     @property
@@ -343,7 +344,9 @@ class RowJournal:
         """Whether a merge should begin or continue. A node that has just started leaves that until it is written to."""
         if not self.rows:
             return False
-        return self.is_memory_short or (self._has_seen_step and (self._merge is not None or not self._is_below(1)))
+        if self.is_memory_short:
+            return True
+        return self._has_seen_step and (self._merge is not None or not self._is_below(1))
 
     def take(self, rows: dict[int, KeyChange], system_rows: dict[str, bytes], large: Container[int]) -> None:
         """Move some of a step's changes from `rows` and `system_rows` to a new record. The caller must write the rest.
@@ -364,6 +367,7 @@ class RowJournal:
                 record.deadlines[at] = system_rows.pop(deadlines.pop(at))
             # A key that had no deadline needs a row (rule 1). For the others, this changes no page.
             put(self._db, *_ADD_DEADLINES, record.deadline_rows(paced(record.deadlines)))
+        # The remaining deadlines go to their rows, so cancel their older versions in the journal.
         record.deadlines |= {at: None for at in paced(deadlines) if self.overwrites.deadline_at(at)}
         if record:
             self._append(record)
@@ -401,22 +405,23 @@ class RowJournal:
         if not self._merge.positions:
             self._delete_merged(self._merge, most_rows)
             return 0
-        piece, pages = self._next_piece(self._merge.positions, most_rows)
-        put(self._db, *_MERGE_VALUES, overwrites.value_rows(piece))
-        put(self._db, *_MERGE_DEADLINES, overwrites.deadline_rows(piece))
+        batch, pages = self._next_batch(self._merge.positions, most_rows)
+        put(self._db, *_MERGE_VALUES, overwrites.value_rows(batch))
+        put(self._db, *_MERGE_DEADLINES, overwrites.deadline_rows(batch))
         return pages
 
-    def _next_piece(self, positions: MutableSequence[int], most_rows: int) -> tuple[list[int], int]:
+    def _next_batch(self, positions: MutableSequence[int], most_rows: int) -> tuple[list[int], int]:
         """Remove the positions for one step from the list. Returns them, and roughly how many pages they are on. Rows
         that are long or far apart change more pages, so the step takes fewer of them."""
         rows_a_page = max(PAGE_ROWS * ROW_BYTES // max(self._bytes // self.rows, ROW_BYTES), 1)
-        piece: list[int] = []
+        batch: list[int] = []
         pages: set[int] = set()
         most_pages = most_rows / (PAGE_ROWS * DUE_SHARE)
-        while positions and len(piece) < most_rows and len(pages) < most_pages:
-            piece.append(at := positions.pop())
+        while positions and len(batch) < most_rows and len(pages) < most_pages:
+            at = positions.pop()
+            batch.append(at)
             pages.add(at // rows_a_page)
-        return piece, len(pages)
+        return batch, len(pages)
 
     def _delete_merged(self, merge: _Merge, most_rows: int) -> None:
         """Delete the oldest records, about as many as fit on `most_rows` pages, and end the merge after the last."""

@@ -90,17 +90,19 @@ class LargeValues:
             self._load_waiting(applied)
 
     def _load_waiting(self, applied: int) -> None:
+        """Fill `waiting` with the large values of the entries after `applied`."""
         lengths = "SELECT id, at, length(value) FROM large_value WHERE id >= ? ORDER BY id"
-        entry = 0
-        cut = 0
-        for each, at, length in self._db.execute(lengths, (ids(applied + 1)[0],)):
-            if each >> ENTRY_BITS != entry:
-                entry = each >> ENTRY_BITS
-                cut = 0
-            found = self._log.remembered(entry)
-            assert found is not None, "what the state table does not cover is in memory"
-            self._wait(_Value(each, found.command, at + cut, length))
-            cut += length
+        first_id, _ = ids(applied + 1)
+        index = 0
+        cut_bytes = 0  # the size of the earlier values of the same entry
+        for value_id, at, length in self._db.execute(lengths, (first_id,)):
+            if value_id >> ENTRY_BITS != index:
+                index = value_id >> ENTRY_BITS
+                cut_bytes = 0
+            entry = self._log.remembered(index)
+            assert entry is not None, "what the state table does not cover is in memory"
+            self._wait(_Value(value_id, entry.command, at + cut_bytes, length))
+            cut_bytes += length
 
     def _wait(self, value: _Value) -> None:
         self.waiting.append(value)
@@ -119,6 +121,7 @@ class LargeValues:
         return [self._cut(row) if len(row[2]) > LARGE_BYTES else row for row in rows]
 
     def _cut(self, row: LogRow) -> LogRow:
+        """Move the large values of a log row's command to `large_value`, and return the row without them."""
         index, _, command, *_ = row
         found = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
         if not found:
@@ -185,6 +188,7 @@ class LargeValues:
         self.released += [each for _, each in rows if each < still_in_log]
 
     def _refer(self, rows: list[StateRow], found: dict[int, list[_Value]]) -> list[StateRow]:
+        """Replace each value in `rows` that is already stored with a reference. `found` has those values by length."""
         referring: list[tuple[int, int]] = []
         for number, (position, key, value, revision, crc) in enumerate(rows):
             for each in found.get(len(value), ()):
@@ -206,6 +210,7 @@ def _large(index: int, command: bytes) -> Iterator[tuple[int, int]]:
     for value in values(cmd.decode_at(index, command)):
         length = len(value)
         if length > LARGE_BYTES:
+            # Search for the value after its MessagePack header, `bin 16` or `bin 32`.
             head = b"\xc5" + length.to_bytes(2) if length < 1 << 16 else b"\xc6" + length.to_bytes(4)
             start = command.index(head, end) + len(head)
             while not command.startswith(value, start):

@@ -1,4 +1,4 @@
-"""The tables that hold the state. They lag slightly behind the log, and are loaded when a node starts."""
+"""Writes and reads the SQLite tables that hold the dict. They lag behind the log, and are loaded when a node starts."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ ROW_PAGES = 3
 """One edit changes up to about this many pages."""
 
 UNFINISHED_LEVEL = 3
-"""The feature level from which edits may be recorded and made later (rule 4)."""
+"""The feature level from which edits may be recorded and made later. Earlier releases would ignore the record."""
 
 DELETE_AT_ONCE = 5_000
 """One transaction deletes at most this many rows. If a step removes more, it leaves them over (rule 3)."""
@@ -93,7 +93,7 @@ class Edits(msgspec.Struct, array_like=True):
         return self != _NO_EDITS  # faster than `len`, and every step of a node asks this
 
     def batches(self, size: int) -> Iterator[Edits]:
-        """Split the edits into batches of at most `size`. Each piece has edits of one kind, in the order of the
+        """Split the edits into batches of at most `size`. Each batch has edits of one kind, in the order of the
         fields."""
         for field in self.__struct_fields__:
             edits = getattr(self, field)
@@ -101,7 +101,7 @@ class Edits(msgspec.Struct, array_like=True):
                 yield Edits(**{field: edits[start : start + size]})
 
     def first(self, count: int) -> Edits:
-        """Return the first piece of at most `count` edits."""
+        """Return the first batch of at most `count` edits."""
         return next(self.batches(count))
 
     def drop(self, count: int) -> None:
@@ -329,7 +329,7 @@ class StateTable:
         self.bytes_behind -= step.bytes
         for _ in range(step.batches):
             if deleted := self._gathered.popleft().changes.deleted:
-                free(deleted)  # piece by piece, because freeing millions of items at once would delay the heartbeats
+                free(deleted)  # a few at a time, because freeing millions of items at once would delay the heartbeats
         self._update_due()
 
     # -- how much a step writes -------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The digest that a step stores with the tables. Loading compares it with the rows.
+"""Computes the digest that is stored with each update of the state table, and is checked when the table is loaded.
 
 If the disk drops a write, a page keeps its earlier rows, whose checksums are right. Only the digest shows that.
 
@@ -32,6 +32,7 @@ def digest_after(
     found = _rows(db, "SELECT name, data FROM kept WHERE name IN", list(changes.system_rows.keys() - deleted_names))
     system_rows = dict(journal.over_system_rows(found))
 
+    # A digest is a sum of hashes. So compute what the changes add to it, and replace the hash of the counters.
     hashes = StateDigest(sessions)
     before = hashes.settle()
     hashes.follow(changes, system_rows)

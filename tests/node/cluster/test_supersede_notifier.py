@@ -95,7 +95,7 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
     for number, node in enumerate(back, 1):
         address = old.addresses[number]
         assert logged(caplog, logging.INFO, f"{address}: leader of term") == []
-        stopped = rf"{address} was left behind: it has stopped.*continues as {new}, founded by"
+        stopped = rf"{address} was left behind: it has stopped.*continues as {new}, created by"
         with pytest.raises(RemovedError, match=stopped):
             node["k"]
         with pytest.raises(RemovedError, match=stopped):
@@ -105,7 +105,7 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
         assert len(warned()) == 1
         node.close()
         for _ in range(2):
-            with pytest.raises(RemovedError, match=f"must not be opened again.*continues as {new}, founded by"):
+            with pytest.raises(RemovedError, match=f"must not be opened again.*continues as {new}, created by"):
                 old.open(number)
     founder["k"] = "after"
     caplog.clear()
@@ -217,7 +217,7 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
     founder = old.open(0, "moved", address=elsewhere)
     back = [old.open(0), old.open(1)]
     wait_until_stopped(*back)
-    with pytest.raises(RemovedError, match=f"continues as {founder.status().cluster_id}, founded by {elsewhere}"):
+    with pytest.raises(RemovedError, match=f"continues as {founder.status().cluster_id}, created by {elsewhere}"):
         back[0]["k"]
 
 
