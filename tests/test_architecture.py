@@ -61,7 +61,7 @@ BASE = {name for layer in LAYERS[-3:] for name in layer} | {"security", "status"
 
 MAY_IMPORT = {
     "cli": {
-        "contrib.settings", "contrib.url_slips", "api", "api.scheduling.records", "calls.quotas", "calls.revert",
+        "contrib.settings", "contrib.url_mistakes", "api", "api.scheduling.records", "calls.quotas", "calls.revert",
         "storage.archive", "client.rpc", "messages", "storage", "fsm",
     },
     "http": {"api", "aio", "contrib.prometheus", "fsm", "calls.operations"},
@@ -274,7 +274,7 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use public names, `errors` and `for_adapters`. They share helpers, but don't import each other."""
-    shared = "caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_slips"
+    shared = "caching", "calls", "entries", "keys", "opened", "quota", "settings", "url_mistakes"
     helpers = {f"contrib.{name}" for name in shared}
     allowed = {"aio", "api.for_adapters", "errors", "runtime.paths", "runtime.systemd", "token_keys", *helpers}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]

@@ -18,10 +18,10 @@ from replidict.cli.literals import shown, utf8
 from replidict.cli.options import (
     Seconds,
     as_json_option,
-    asking,
     hint_without_leader,
-    reaching,
     unknown_if_interrupted,
+    with_client,
+    with_connector,
 )
 from replidict.cli.output import (
     Failure,
@@ -40,7 +40,7 @@ from replidict.messages import client_messages as msg
 from replidict.messages.peer_messages import NUMBER_MAX
 from replidict.options import MiB
 from replidict.security import named_among
-from replidict.status import Status
+from replidict.status import Member, Status
 from replidict.storage.archive.files import local_time
 
 # -- status -----------------------------------------------------------------------------------------------------------
@@ -50,7 +50,7 @@ from replidict.storage.archive.files import local_time
 
 @click.command()
 @as_json_option
-@asking
+@with_client
 def status(client: Client, as_json: bool) -> None:
     """Show the status of a node."""
     found = client.request(msg.GetStatusRequest).status
@@ -119,7 +119,7 @@ def _room(count: int) -> str:
 
 @click.command()
 @as_json_option
-@asking
+@with_client
 def members(client: Client, as_json: bool) -> None:
     """List the members and their progress.
 
@@ -141,21 +141,10 @@ def members(client: Client, as_json: bool) -> None:
         })  # fmt: skip
         return
     has_zones = any(member.zone for member in found)
-    rows = [
-        (
-            member.address,
-            "voter" if member.voter else "standby" if member.standby else "learner",
-            "leader" if member.is_leader else "",
-            member.match_index,
-            None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
-            None if member.round_trip is None else f"{member.round_trip * 1e3:.1f} ms",
-            member.release,
-            *([member.zone and printable(member.zone)] if has_zones else []),
-        )
-        for member in found
-    ]
-    titles = ["member", "vote", "leads", "on disk up to", "last heard", "round trip", "release", *["zone"] * has_zones]
-    print_table(titles, rows)
+    titles = ["member", "vote", "leads", "on disk up to", "last heard", "round trip", "release"]
+    if has_zones:
+        titles.append("zone")
+    print_table(titles, [_member_row(member, has_zones) for member in found])
     click.echo(f"failure tolerance: {node.failure_tolerance}")
     for member in found:
         for other in member.disconnected:
@@ -169,11 +158,27 @@ def members(client: Client, as_json: bool) -> None:
         click.echo(f"{local_time(change.at)}  {printable(change.reason)}")
 
 
+def _member_row(member: Member, with_zone: bool) -> list[object]:
+    non_voter = "standby" if member.standby else "learner"
+    row: list[object] = [
+        member.address,
+        "voter" if member.voter else non_voter,
+        "leader" if member.is_leader else "",
+        member.match_index,
+        None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
+        None if member.round_trip is None else f"{member.round_trip * 1e3:.1f} ms",
+        member.release,
+    ]
+    if with_zone:
+        row.append(member.zone and printable(member.zone))
+    return row
+
+
 @click.command()
 @click.argument("address")
 @click.option("--no-vote", is_flag=True, help="Add a read replica, which doesn't vote.")
 @as_json_option
-@asking
+@with_client
 def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
     """Add a node to the cluster before starting it.
 
@@ -189,7 +194,7 @@ def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
 @click.argument("address")
 @click.option("--force", is_flag=True, help="Remove it even if no working majority remains.")
 @as_json_option
-@reaching
+@with_connector
 def remove(connect: Callable[..., Client], address: str, force: bool, as_json: bool) -> None:
     """Remove a member permanently.
 
@@ -212,7 +217,7 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
 @click.command()
 @click.argument("address", required=False)
 @as_json_option
-@asking
+@with_client
 def transfer(client: Client, address: str | None, as_json: bool) -> None:
     """Transfer leadership to another voter.
 
@@ -232,7 +237,7 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 
 @click.command()
 @as_json_option
-@asking
+@with_client
 def locks(client: Client, as_json: bool) -> None:
     """List the locks with their holders and waiters."""
     found = client.request(msg.GetLocksRequest).locks
@@ -251,7 +256,7 @@ def locks(client: Client, as_json: bool) -> None:
 @click.argument("name", type=utf8)
 @click.argument("fencing_token", metavar="TOKEN", type=click.IntRange(0, NUMBER_MAX))
 @as_json_option
-@asking
+@with_client
 def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> None:
     """Take a lock away from its holder.
 
@@ -291,7 +296,7 @@ class Measured(NamedTuple):
 @click.option("--connections", type=click.IntRange(1, 32), default=8, show_default=True, metavar="N", help="At once.")
 @click.option("--size", type=click.IntRange(0, MiB), default=100, show_default=True, metavar="BYTES", help="Per value.")
 @as_json_option
-@reaching
+@with_connector
 def bench(connect: Callable[[], Client], seconds: float, connections: int, size: int, as_json: bool) -> None:
     """Measure the throughput and latency of a cluster.
 
@@ -305,13 +310,13 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
         "get --local": lambda client, key: client.request(msg.GetRequest, key, linearizable=False),
     }
     prefix = f"replidict-bench/{secrets.token_hex(4)}"
-    over = threading.Event()
+    finished = threading.Event()
 
     def run(client: Client, number: int, operation: str, until: float) -> list[float]:
         """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
         keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
         took: list[float] = []
-        while (before := time.perf_counter()) < until and not over.is_set():
+        while (before := time.perf_counter()) < until and not finished.is_set():
             operations[operation](client, keys[len(took) % KEYS])
             took.append(time.perf_counter() - before)
         return took
@@ -326,14 +331,16 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
                 for name, count in plan:
                     began = time.perf_counter()
                     runs = pool.map(run, clients[:count], range(count), repeat(name), repeat(began + seconds))
-                    took = sorted(1000 * second for each in runs for second in each) or [1000 * seconds]
+                    took = sorted(1000 * second for each in runs for second in each)  # in milliseconds
+                    if not took:
+                        took = [1000 * seconds]
                     per_second = len(took) / (time.perf_counter() - began)
                     p50 = took[len(took) // 2]
                     p99 = took[len(took) * 99 // 100]
                     found.append(Measured(name, count, per_second, p50, p99, took[-1]))
                     show(len(found) / len(plan))
         finally:
-            over.set()
+            finished.set()
             pool.shutdown()  # wait for the threads, because each may still be writing a key
             _remove(clients[0], prefix)
     if as_json:

@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from replidict.cli.log_entries import described
-from replidict.cli.options import PATH, as_json_option, asking, directory_in, hint_without_leader
+from replidict.cli.options import PATH, as_json_option, directory_in, hint_without_leader, with_client
 from replidict.cli.output import (
     Failure,
     age,
@@ -67,7 +67,7 @@ def archive_location(text: str) -> str:
 # `replidict inspect`: shows and checks the data of a stopped node, a backup or an archive.
 
 
-_INTACT = "It is intact. `replidict restore` founds a new cluster from it."
+_INTACT = "It is intact. `replidict restore` creates a new cluster from it."
 
 
 @click.command("inspect")
@@ -88,7 +88,7 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
     an archive, status 0 means that every file of its latest part is intact, and that it can be restored.
     """
     data = expand_home(location)
-    if is_url(location) or (not node_files_in(data) and data.is_dir() and any(listing(Folder(data).names()))):
+    if is_url(location) or _is_archive_folder(data):
         _show_archive(location, as_json)
         return
     if data.is_file():
@@ -102,22 +102,26 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
         print_fields(_fields(found))
         if found.entries:
             click.echo()
-            rows = [
-                (
-                    entry.index,
-                    entry.term,
-                    "yes" if entry.index <= found.committed else "unknown",
-                    described(entry.command),
-                )
-                for entry in found.entries
-            ]
-            print_table(["index", "term", "committed", "entry"], rows)
+            _print_entries(found)
     if found.damage is not None:
         raise StorageError(found.damage)
     if (why := found.superseded or found.refused_copy) is not None:
         raise RemovedError(f"{data} must not be opened again. {why}")
     if found.removed:
         raise removed(found.identity.address)
+
+
+def _is_archive_folder(path: Path) -> bool:
+    """Whether this folder has snapshots or log segments, and is not a node's directory."""
+    return not node_files_in(path) and path.is_dir() and any(listing(Folder(path).names()))
+
+
+def _print_entries(found: Inspected) -> None:
+    rows = []
+    for entry in found.entries:
+        committed = "yes" if entry.index <= found.committed else "unknown"
+        rows.append((entry.index, entry.term, committed, described(entry.command)))
+    print_table(["index", "term", "committed", "entry"], rows)
 
 
 def _with_history_checked(found: Inspected) -> Inspected:
@@ -130,6 +134,7 @@ def _with_history_checked(found: Inspected) -> Inspected:
 
 
 def _show_archive(location: str, as_json: bool) -> None:
+    """Check an archive, and print what it contains. Raises `StorageError` if it is damaged."""
     with progress("Checking") as show:
         source, latest, damage, gaps = reading(location, partial(check_archive, progress=show))
     fields: dict[str, object] = {
@@ -144,7 +149,9 @@ def _show_archive(location: str, as_json: bool) -> None:
     if as_json:
         print_json(fields | lists | {"restorable": latest is not None, "damage": ". ".join(damage) or None})
     else:
-        rows = [*fields.items(), *((name[:-1], each) for name, found in lists.items() for each in found)]
+        rows = [*fields.items()]
+        for plural, items in lists.items():
+            rows += [(plural.removesuffix("s"), item) for item in items]
         print_fields([(name.replace("_", " "), value) for name, value in rows])
     if damage:
         verdict = (
@@ -237,7 +244,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
 
 # -- recover ----------------------------------------------------------------------------------------------------------
 #
-# `replidict recover`: founds a new cluster from the surviving nodes after a majority has been lost.
+# `replidict recover`: creates a new cluster from the surviving nodes after a majority has been lost.
 
 
 @click.command()
@@ -379,13 +386,14 @@ def _print_warnings(node: Inspected) -> None:
     elif node.identity.address not in node.addresses_of(node.members.voters):
         click.echo(f"{node.path}: as far as this node knew, it was not a voter: it may have been behind.")
     if node.unsynced:
-        click.echo(f"{node.path}: this node ran with durability='process', so it may be older than what the node had")
+        click.echo(f"{node.path}: this node ran with durability='process', so it may lack writes that the node had")
         click.echo("acknowledged, if its machine has lost power since.")
     elif not node.marked:
-        click.echo(f"{node.path} has no mark beside its file: it may be older than what the node had acknowledged.")
+        click.echo(f"{node.path} has no mark beside its file: it may lack writes that the node had acknowledged.")
 
 
 def _print_consequences(found: Survivors) -> None:
+    """Print which writes the recovery may lose, and what the operator must do about the missing nodes."""
     voters = len(found.furthest.members.voters)
     missing = found.missing
     click.echo()
@@ -420,7 +428,7 @@ def _print_consequences(found: Survivors) -> None:
 @click.command()
 @click.argument("file", type=PATH)
 @as_json_option
-@asking
+@with_client
 def backup(client: Client, file: Path, as_json: bool) -> None:
     """Back up a node's data to a new FILE.
 

@@ -1,4 +1,4 @@
-"""The command `export`."""
+"""The command `export`, which writes keys and values as JSON Lines or as a SQLite database."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import click
 from replidict.cli.formats.exports import BEGIN, END, line_of
 from replidict.cli.formats.sqlite_tables import write_table
 from replidict.cli.literals import hint_at_prefix, utf8
-from replidict.cli.options import PATH, asking
+from replidict.cli.options import PATH, with_client
 from replidict.cli.output import Failure, is_terminal, progress
 from replidict.client.rpc import Client
 from replidict.errors import counted, printable
@@ -55,8 +55,10 @@ class Output:
             return
         deadline = clock() + PIPE_TIMEOUT
         for start in range(0, len(data), select.PIPE_BUF):  # a pipe that is ready accepts at least this much
-            if self._rest is None and not select.select([], [self._pipe], [], max(deadline - clock(), 0))[1]:
-                self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
+            if self._rest is None:
+                _, writable, _ = select.select([], [self._pipe], [], max(deadline - clock(), 0))
+                if not writable:
+                    self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
             if self._rest is not None:
                 self._rest.write(data[start:])
                 return
@@ -75,7 +77,7 @@ class Output:
 @click.command("export")
 @click.argument("prefix", type=utf8, default="")
 @click.option("--sqlite", "database", type=PATH, metavar="FILE", help="Write a new SQLite database instead.")
-@asking
+@with_client
 def export(client: Client, prefix: str, database: Path | None) -> None:
     """Export all keys, or those that begin with PREFIX.
 

@@ -129,8 +129,8 @@ class Checked:
                 size = 0
                 keys = 0
             batch.append(entry)
-            size = size + length
-            keys = keys + weight
+            size += length
+            keys += weight
         if batch:
             yield batch
 
@@ -212,11 +212,7 @@ def import_file(
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
-            for batch in checked.batches() if client.has_token else ():
-                keys = [msg.EncodedEntry(entry.key, None) for entry in batch]
-                client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
-            for data in map(msg.encode_entries, checked.batches(numbered=True)):
-                client.request(msg.CheckEntriesRequest, data)
+            _check_on_node(client, checked)
             with (
                 connect_without_copy(nodes_of(node), timeout, protection) as d,
                 reporting_evictions(d, "import", checked.has_key_under, timeout),
@@ -254,6 +250,16 @@ def _check(steps: Iterator[None], done: Callable[[], float] | None) -> None:
             if done is not None:
                 show(done())
         show(1)
+
+
+def _check_on_node(client: Client, checked: Checked) -> None:
+    """Before anything is written, let the node check the token's rights, and the entries of streams and queues."""
+    if client.has_token:
+        for batch in checked.batches():
+            keys = [msg.EncodedEntry(entry.key, None) for entry in batch]
+            client.request(msg.CheckAccessRequest, msg.encode_entries(keys))
+    for batch in checked.batches(numbered=True):
+        client.request(msg.CheckEntriesRequest, msg.encode_entries(batch))
 
 
 def _write(client: Client, checked: Checked) -> int:

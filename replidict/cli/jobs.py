@@ -1,4 +1,4 @@
-"""The command `jobs`."""
+"""The command `jobs`, which lists queues and their jobs, and retries or cancels a job."""
 
 from __future__ import annotations
 
@@ -94,10 +94,12 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
         print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
     if not done:
         _hint_at_queues(client, prefix)
-        raise Failure(f"the queue {prefix!r} has no {'failed ' * (change == 'retry')}job {number}")
+        kind = "failed job" if change == "retry" else "job"
+        raise Failure(f"the queue {prefix!r} has no {kind} {number}")
 
 
 def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
+    """Print the jobs of a queue, or those in one state. Without `state`, also print its schedules."""
     parts = client.stream(msg.ListJobsRequest, prefix, state)
     found = [
         (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
@@ -131,7 +133,8 @@ def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
             data = client.request(msg.GetRequest, key, False).value or b""
         except EncodingError:
             continue
-        if (record := decode_record(data)) is not None or data.startswith(LABEL):
+        record = decode_record(data)
+        if record is not None or data.startswith(LABEL):  # the latter is a record that a custom codec has encoded
             found.append(described(decode(key).removeprefix(under), record))
     return found
 

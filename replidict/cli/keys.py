@@ -24,7 +24,7 @@ from replidict.cli.literals import (
     shown,
     utf8,
 )
-from replidict.cli.options import Seconds, as_json_option, asking, nodes_of, reaching, unknown_if_interrupted
+from replidict.cli.options import Seconds, as_json_option, nodes_of, unknown_if_interrupted, with_client, with_connector
 from replidict.cli.output import Failure, is_terminal, print_json, print_result
 from replidict.client.rpc import Asks, Client, UnreachableError, follow
 from replidict.errors import EncodingError, ReplidictError, brief, counted
@@ -49,7 +49,7 @@ local_option = click.option("--local", is_flag=True, help="Read the node's own c
 @click.option("--raw", is_flag=True, help="Print a string or bytes as is, without a newline.")
 @local_option
 @as_json_option
-@asking
+@with_client
 def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, local: bool, as_json: bool) -> None:
     """Print the value of KEY.
 
@@ -95,7 +95,7 @@ def _fence(text: str) -> tuple[str, int]:
 )
 @click.option("--fence", type=_fence, metavar="NAME:TOKEN", help="Store only if the lock is held with this token.")
 @as_json_option
-@reaching
+@with_connector
 def set_value(
     connect: Callable[[], Client],
     key: str,
@@ -174,7 +174,7 @@ def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
 @click.argument("by", default="1")
 @literal_key_option
 @as_json_option
-@asking
+@with_client
 def increment(client: Client, key: str, by: str, literal_key: bool, as_json: bool) -> None:
     """Add a number to the value of KEY, and print the result.
 
@@ -221,7 +221,7 @@ def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ..
     "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Delete only if the key is at revision N."
 )
 @as_json_option
-@asking
+@with_client
 def delete(
     client: Client, key: str | None, literal_key: bool, prefix: str | None, if_revision: int | None, as_json: bool
 ) -> None:
@@ -263,7 +263,7 @@ def delete(
 @click.option("--after", type=utf8, metavar="KEY", help="List only keys after this one.")
 @local_option
 @as_json_option
-@reaching
+@with_connector
 def keys(
     connect: Callable[[], Client],
     prefix: str,
@@ -334,7 +334,8 @@ def _pages(
             else:
                 if count < wanted:
                     return
-        left = None if left is None else left - count
+        if left is not None:
+            left -= count
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
@@ -351,7 +352,7 @@ def _pages(
     "--after", type=click.IntRange(0, NUMBER_MAX), metavar="R", help="Start after revision R.  [default: now]"
 )
 @as_json_option
-@reaching
+@with_connector
 def watch(
     connect: Callable[..., Client],
     key: str | None,

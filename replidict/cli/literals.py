@@ -228,10 +228,10 @@ def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
     exceptions; None allows them all.
     """
     if type(value) is str and not as_literal:
-        odd = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
+        must_escape = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
         with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
             value.encode()
-            if not odd:
+            if not must_escape:
                 return value
     return literal(value)
 

@@ -1,4 +1,4 @@
-"""Reaches the node in a directory of this machine, which `--node` names by its path or by an adapter's URL.
+"""Connects a command to the node in a local directory, which `--node` names by its path or by an adapter's URL.
 
 Rules:
 
@@ -106,7 +106,7 @@ class LocalNode:
         return self.reconnect(timeout)
 
     def explain_loss(self) -> None:
-        """Raise `UnreachableError` if the node can't be reached any more because it has given way to a program."""
+        """Raise `UnreachableError` if the node can't be reached any more because a program has taken it over."""
         if self._identity.address == NO_NETWORK and is_locked(self.path) and not is_provisional(self.path):
             raise UnreachableError(
                 f"a program has opened {self.path}, and doesn't answer. Commands can reach it only if it has share=True"

@@ -74,7 +74,7 @@ CLEAN_UP_SECONDS = 30.0
 """How long processes that got SIGTERM may outlive the command (rule 2). One that ignores it must not keep the lock."""
 
 CONFIRM_SECONDS = 3.0
-"""After a wait in vain, how long a majority has to confirm that somebody else holds the lock."""
+"""If the lock was not acquired, how long to wait for a majority to confirm that somebody else holds it."""
 
 POLL_SECONDS = 0.05
 """The longest time between two looks at the lock and the command."""
@@ -130,7 +130,9 @@ def lock(
         except ReadTimeout as error:
             raise _no_majority(name) from error
         wanted = d.lock(name, ttl=ttl, shared=shared, info=info)
-        held = _acquire(d, wanted, ttl, 0.0 if no_wait else inf if wait is None else wait)
+        if wait is None:
+            wait = 0.0 if no_wait else inf
+        held = _acquire(d, wanted, ttl, wait)
         with closing(group):  # before the dict is closed, which frees the lock
             status = _run(group, command, held, ttl)
         try:
@@ -162,8 +164,11 @@ def _dying_if_interrupted() -> Iterator[None]:
 
 
 def _die_of_sigint(*, with_job: bool) -> None:
-    """Follow rule 5. `with_job` also signals this process's group, which has missed Ctrl-C if the command had the
-    terminal. Returns if the signal is blocked, or if this is the first process of a container."""
+    """End this process with SIGINT, so that a calling shell script stops, too.
+
+    `with_job` also signals this process's group, which has missed Ctrl-C if the command had the terminal. Returns if
+    the signal is blocked, or if this is the first process of a container.
+    """
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     os.kill(0 if with_job else os.getpid(), signal.SIGINT)
 
@@ -172,11 +177,13 @@ def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: flo
     """Wait for the lock for up to `seconds`. Raises `Failure` if somebody else has it, or there is no majority."""
     deadline = clock() + seconds
     while True:
-        if not wanted.acquire(timeout=None if seconds > SECONDS_MAX else max(deadline - clock(), 0.0)):
+        timeout = None if seconds > SECONDS_MAX else max(deadline - clock(), 0.0)
+        if not wanted.acquire(timeout=timeout):
             _fail_unless_free(d, wanted.name)
             continue
         held = wanted.held
         assert held is not None
+        # Wait for a recent renewal, or the command might be killed as soon as it has started.
         while clock() > renewed_at(held) + START_BEFORE * ttl and not held.lost.wait(POLL_SECONDS):
             pass
         if is_held(held):
@@ -225,7 +232,10 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
 
 
 def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> int:
-    """Follow the rules until the command has ended, and return its exit status as a shell reports it."""
+    """Wait until the command and its descendants have ended, and return its exit status as a shell reports it.
+
+    Meanwhile, pass signals on, and terminate the command if the lock is not renewed in time.
+    """
     if sys.platform == "win32":
         raise NotImplementedError
     was_terminated = False
@@ -243,7 +253,8 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
         if exited is not None and (clock() >= running_at + CLEAN_UP_SECONDS or not group.is_terminating()):
             is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
             for_leftovers = for_leftovers or _signals_for_leftovers(is_normal)
-            if (due := next(for_leftovers, None)) is None or not group.send_to_all(due, daemons=not is_normal):
+            due = next(for_leftovers, None)
+            if due is None or not group.send_to_all(due, daemons=not is_normal):
                 break
         elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
             was_terminated = group.terminate()
@@ -271,7 +282,8 @@ def _signals_for_leftovers(is_normal: bool) -> Iterator[int]:
     """Yield the signal that is due for the processes that outlive the command, or 0 if none is (rules 2 and 3)."""
     if sys.platform == "win32":
         raise NotImplementedError
-    for number in [0] * is_normal + [signal.SIGTERM, signal.SIGKILL]:
+    grace = [0] if is_normal else []  # gives a new process time to become a daemon
+    for number in [*grace, signal.SIGTERM, signal.SIGKILL]:
         until = clock() + LEFTOVER_SECONDS
         yield number
         while clock() < until:

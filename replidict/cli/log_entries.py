@@ -45,6 +45,7 @@ def described(command: bytes) -> str:
 
 
 def _operation(operation: cmd.Part) -> str:
+    """Describe one write of a batch. Most operations have a template for that in `traits.words`."""
     fields = msgspec.structs.asdict(operation)
     words = operation.traits.words.format_map({name: _field(name, value) for name, value in fields.items()})
     match operation:
@@ -59,17 +60,27 @@ def _operation(operation: cmd.Part) -> str:
         case cmd.Expiring(ttl_ms=ttl_ms, lease=lease):
             for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
             return words + for_how_long + ("" if lease is None else f" with lease {lease}")
-        case cmd.Transact(checks=checks, whole=whole):
-            seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
-            seen += [] if whole is None else [f"all at revision {whole}"]
-            for keys, count, newest in operation.ranges if isinstance(operation, cmd.TransactUnder) else ():
-                bounds = f" from {literal(keys.first)}" if keys.first else ""
-                bounds += "" if keys.behind is None else f" before {literal(keys.behind)}"
-                seen.append(
-                    f"{count} {noun_for(count, 'key')} under {literal(keys.prefix)}{bounds} up to revision {newest}"
-                )
-            return f"{words} if {_some(seen, str)}" if seen else words
+        case cmd.Transact():
+            conditions = _conditions(operation)
+            return f"{words} if {_some(conditions, str)}" if conditions else words
     return words
+
+
+def _conditions(transaction: cmd.Transact) -> list[str]:
+    """Describe what must be unchanged for a transaction to commit."""
+    found = []
+    for key, revision in transaction.checks:
+        state = "absent" if revision is None else f"at revision {revision}"
+        found.append(f"{_field('key', key)} {state}")
+    if transaction.whole is not None:
+        found.append(f"all at revision {transaction.whole}")
+    if isinstance(transaction, cmd.TransactUnder):
+        for keys, count, newest in transaction.ranges:
+            start = f" from {literal(keys.first)}" if keys.first else ""
+            end = "" if keys.behind is None else f" before {literal(keys.behind)}"
+            where = f"under {literal(keys.prefix)}{start}{end}"
+            found.append(f"{count} {noun_for(count, 'key')} {where} up to revision {newest}")
+    return found
 
 
 def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:

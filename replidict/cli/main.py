@@ -32,7 +32,7 @@ from replidict.storage.directory import FILE_NAME
 # Rules:
 #
 # 1. The same command line works for every start. If the data directory already contains a node, that node does not
-#    found or join a cluster again.
+#    create or join a cluster again.
 # 2. The HTTP modules are imported only when `serve` runs, so that all other commands work without the extra
 #    `replidict[serve]`.
 
@@ -125,25 +125,26 @@ def serve(
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")
     name = name or socket.gethostname()
     if join is not None and (bootstrap or peers):
-        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer found a new one: not both")
+        raise click.UsageError("--join joins a running cluster, --bootstrap and --peer create a new one: not both")
     if discover and (bootstrap or peers or join is not None):
         raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
     if voter_count is not None and not discover:
         raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
     if no_vote and join is None and not discover:
         raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
-    entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
+    # The arguments with which the node creates or joins its cluster.
+    membership: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
     for_new_node = bootstrap or peers or join is not None
     if discover:
-        entering = {"discover": ",".join(discover), "voter": not no_vote}
+        membership = {"discover": ",".join(discover), "voter": not no_vote}
     elif (directory / FILE_NAME).exists():
         if for_new_node:
             logger.info("%s: %s has a node already", name, directory)
         # An existing node checks that these addresses belong to its own cluster, or takes them as a correction.
-        entering = {"peers": peers}
+        membership = {"peers": peers}
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):
-                entering = {"join": join, "voter": not no_vote}
+                membership = {"join": join, "voter": not no_vote}
     elif not for_new_node:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
     try:
@@ -151,7 +152,7 @@ def serve(
     except ModuleNotFoundError as error:
         advice = "In a clone of replidict, run: pip install '.[serve]'"
         raise Failure(f"serve needs {error.name}, from replidict[serve]. {advice}") from error
-    node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
+    node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **membership}
     node |= {"voter_count": voter_count, "zone": zone, "archive": archive}
     server.run(name, directory, http, http_token_file, options, node)
 

@@ -1,4 +1,4 @@
-"""Reads `--at`: a revision, or a time as people type and paste it.
+"""Parses the value of `--at`: a revision, or a time in one of the forms that people type or paste from logs.
 
 Libraries such as dateutil guess what `03.45` or `01/02` means. A wrong guess restores the wrong state, so this module
 accepts only forms that have one meaning.
@@ -68,6 +68,7 @@ def parse_moment(text: str, now: dt.datetime | None = None) -> When:
 
 
 def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
+    """Parse a relative time, a Unix time, ISO 8601, or a time of day with an optional date and zone."""
     if text.lower() == "now":
         return now
     if ago := _AGO.fullmatch(text.lower()):
@@ -90,9 +91,8 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
     microseconds = int((match["fraction"] or "")[:6].ljust(6, "0"))
     clock = dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
     zone = _parse_zone(name)
-    day = _parse_date(
-        (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or ""), now.astimezone(zone).date()
-    )
+    date_text = (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or "")
+    day = _parse_date(date_text, today=now.astimezone(zone).date())
     return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else name.upper())
 
 
@@ -123,6 +123,7 @@ def _parse_zone(name: str) -> dt.tzinfo | None:
 
 
 def _parse_date(text: str, today: dt.date) -> dt.date:
+    """Parse a date in any of the known forms. Raises `_Unclear` if they disagree, as for 01/02/2026."""
     text = _WEEKDAY.sub("", text.lower().replace(",", "").removesuffix(" at"))
     if text in ("today", "yesterday"):
         return today - dt.timedelta(days=text == "yesterday")
@@ -132,7 +133,8 @@ def _parse_date(text: str, today: dt.date) -> dt.date:
             found.add(dt.datetime.strptime(text, form).date())
         with suppress(ValueError):  # logs often leave out the year
             day = dt.datetime.strptime(f"{text} {today.year}", form).date()
-            found.add(day.replace(year=day.year - 1) if (day - today).days > 182 else day)
+            is_last_year = (day - today).days > 182
+            found.add(day.replace(year=day.year - 1) if is_last_year else day)
     if len(found) > 1:
         raise _Unclear(f"is ambiguous: write the date as {min(found)} or {max(found)}")
     if not found:

@@ -126,7 +126,8 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
             del rest["token_file"]
             command(protection=of_url, **rest)
             return
-        if "token_file" in rest and (token := _token_in_use(rest.pop("token_file"))) is not None:
+        token = _token_in_use(rest.pop("token_file")) if "token_file" in rest else None
+        if token is not None:
             command(protection=Protection(tls=None, secret=None, insecure=False, token=token), **rest)
             return
         tls = _tls(cert, cert_key, ca, names)
@@ -137,7 +138,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _protection_in(url: dict[str, Any]) -> Protection | None:
-    """Return the credentials in the settings of a URL. They beat those in the environment, but not an option."""
+    """Return the credentials in the settings of a URL. They override the environment, but not a flag."""
     source = click.get_current_context().get_parameter_source
     if ParameterSource.COMMANDLINE in map(source, ("secret_files", "cert", "token_file")):
         return None
@@ -167,7 +168,7 @@ def _read_secret(file: Path) -> bytes:
 
 
 def _token_in_use(file: Path | None) -> str | None:
-    """Return the token to use, if any. An option beats the environment. If the environment has both a token and other
+    """Return the token to use, if any. A flag overrides the environment. If the environment has both a token and other
     credentials, the token is used, because it allows less."""
     source = click.get_current_context().get_parameter_source
     if ParameterSource.COMMANDLINE not in (source("secret_files"), source("cert")):
@@ -269,7 +270,7 @@ def _url_settings(text: str) -> dict[str, Any]:
 def _check_names(url: str, settings: dict[str, Any]) -> None:
     """Warn of settings that no adapter takes. Refuse a URL whose token would be lost, because the command might then
     run with all rights."""
-    from replidict.contrib.url_slips import CREDENTIALS, NAMES, has_token, meant_by, unknown_setting
+    from replidict.contrib.url_mistakes import CREDENTIALS, NAMES, has_token, meant_by, unknown_setting
 
     for name in sorted(settings.keys() - NAMES):
         if "token" in name.lower() or meant_by(name) in CREDENTIALS:
@@ -318,7 +319,7 @@ def reachable(nodes: list[str] | LocalNode, timeout: float, protection: Protecti
 
 
 def connector(node: str, timeout: float, protection: Protection) -> Callable[..., Client]:
-    """Return the function `connect` of `reaching` for these connection options."""
+    """Return a function that connects to the node that the user chose, or to the address that it is given."""
     nodes = reachable(nodes_of(node), timeout, protection)
     if isinstance(nodes, list):
         return _network_connector(nodes, timeout, protection)
@@ -334,6 +335,7 @@ def connector(node: str, timeout: float, protection: Protection) -> Callable[...
 
 
 def _network_connector(nodes: list[str], timeout: float, protection: Protection) -> Callable[..., Client]:
+    """Like `connector`, for addresses. Each warning of a node is printed only once."""
     exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
     security = security_for((exposed or nodes)[0], **protection)
 
@@ -354,7 +356,7 @@ def _network_connector(nodes: list[str], timeout: float, protection: Protection)
     return connect
 
 
-def reaching(command: Callable[..., None]) -> Callable[..., None]:
+def with_connector(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command. The command receives a function as its argument `connect`:
     `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
 
@@ -366,10 +368,10 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
     return wrapped
 
 
-def asking(command: Callable[..., None]) -> Callable[..., None]:
-    """Like `reaching`, but the command gets the argument `client`, which is already connected to the node."""
+def with_client(command: Callable[..., None]) -> Callable[..., None]:
+    """Like `with_connector`, but the command gets the argument `client`, which is already connected to the node."""
 
-    @reaching
+    @with_connector
     @functools.wraps(command)
     def wrapped(connect: Callable[[], Client], **rest: Any) -> None:
         with connect() as client, unknown_if_interrupted(client):

@@ -40,7 +40,7 @@ assert sys.platform != "win32"
 FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 """These signals stop a process that uses the terminal from the background."""
 
-PATIENCE_SECONDS = 3.0
+NOTICE_AFTER = 3.0
 """How long killed processes may take to end before the user is told what `replidict` is waiting for."""
 
 
@@ -70,7 +70,7 @@ class ProcessGroup:
             self._has_descendants = adopt_orphans()
             stack.callback(adopt_orphans, False)
             # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
-            self._strangers = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
+            self._other_children = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
             their_orders, orders = os.pipe()
             self._reports, their_reports = os.pipe()
             stack.callback(os.close, self._reports)
@@ -117,7 +117,8 @@ class ProcessGroup:
             return self.send(number)
         found = [each for each in self._living() if daemons or each.session == os.getsid(0)]
         reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
-        return sum(kill(each.pid, number) for each in found if each.group != self._leader) > 0 or reached
+        others_reached = [kill(each.pid, number) for each in found if each.group != self._leader]
+        return reached or any(others_reached)
 
     def terminate(self) -> bool:
         """Send SIGTERM to the command and its descendants. Returns False if nobody got it."""
@@ -132,7 +133,7 @@ class ProcessGroup:
 
     def _living(self) -> list[Process]:
         root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
-        return [each for each in descendants(root, self._strangers) if each.is_alive]
+        return [each for each in descendants(root, self._other_children) if each.is_alive]
 
     @property
     def was_interrupted(self) -> bool:
@@ -183,19 +184,20 @@ class ProcessGroup:
         self._opened.close()
 
     def _end(self) -> None:
+        """Have the watchdog kill what is left of the command. If the watchdog has died, do that here."""
         if self._spares_daemons:
             self.send_to_all(signal.SIGKILL, daemons=False)
             self._watchdog.kill()
         self._orders.close()
         self._watchdog.send_signal(signal.SIGCONT)
         try:
-            self._watchdog.wait(PATIENCE_SECONDS)
+            self._watchdog.wait(NOTICE_AFTER)
         except subprocess.TimeoutExpired:
             click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
         if self._watchdog.wait() and not self._spares_daemons:  # it has not finished its work
             self.send(signal.SIGKILL)
             if self._has_descendants:
-                kill_descendants(self._strangers)
+                kill_descendants(self._other_children)
         self._ended_with_terminal = self._take_terminal_back()
 
     def _order(self, message: object) -> None:
@@ -203,6 +205,7 @@ class ProcessGroup:
         watchdog.send(self._orders.fileno(), message)
 
     def _read_report(self) -> None:
+        """Wait for the watchdog's next report, and note what it says about the command."""
         try:
             report = watchdog.receive(self._reports)
         except EOFError:

@@ -10,7 +10,7 @@ import click
 
 from replidict.cli.literals import hint_at_prefix, shown, utf8
 from replidict.cli.lock import connect_without_copy
-from replidict.cli.options import Protection, Seconds, as_json_option, asking, node_options, nodes_of
+from replidict.cli.options import Protection, Seconds, as_json_option, node_options, nodes_of, with_client
 from replidict.cli.output import Failure, age, print_json, print_result, print_table
 from replidict.client.rpc import Client
 from replidict.errors import OutcomeUnknown
@@ -33,7 +33,7 @@ def token_commands() -> None:
 @click.option("--write", type=utf8, multiple=True, metavar="PREFIX", help="Allow reading and writing; repeatable.")
 @click.option("--ttl", type=Seconds(0, min_open=True), metavar="TIME", help="Let the token expire after this time.")
 @as_json_option
-@asking
+@with_client
 def create(
     client: Client, name: str, read: tuple[str, ...], write: tuple[str, ...], ttl: float | None, as_json: bool
 ) -> None:
@@ -73,8 +73,9 @@ def update(
     changes = {field: value for field, value in given.items() if value or field in unset}
     if not changes:
         raise click.UsageError("nothing to change: give --read, --write, --ttl or --unset")
-    for field in filter(given.get, unset):
-        raise click.UsageError(f"--{field} and --unset {field} contradict each other: leave one out")
+    for field in unset:
+        if given.get(field):
+            raise click.UsageError(f"--{field} and --unset {field} contradict each other: leave one out")
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
         try:
             d.update_token(name, **changes)
@@ -89,7 +90,7 @@ def update(
 
 @token_commands.command("list")
 @as_json_option
-@asking
+@with_client
 def list_tokens(client: Client, as_json: bool) -> None:
     """List the names and prefixes of the tokens."""
     found = client.request(msg.ListTokensRequest).tokens
@@ -114,7 +115,7 @@ def _listed(prefixes: tuple[str, ...]) -> str | None:
 @token_commands.command()
 @click.argument("name", type=utf8)
 @as_json_option
-@asking
+@with_client
 def revoke(client: Client, name: str, as_json: bool) -> None:
     """Revoke the token with this NAME.
 

@@ -7,7 +7,7 @@ import json
 import shlex
 import tempfile
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
@@ -126,6 +126,7 @@ class _Listing:
         return found.gaps
 
     def _add(self, version: StoredVersion) -> None:
+        """Write one change to the temporary file: as the final JSON, or as a row for `_rows`."""
         self.last = version
         key, revision, seconds, kind, data, _ = version
         detail: object = decode_key(key)
@@ -136,7 +137,11 @@ class _Listing:
             fields = {"revision": revision, "time": at, "kind": kind}
             line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(detail)})
         else:
-            text = shown(detail) if self._of_keys else shortened(shown(detail)) if kind == "set" else ""
+            text = ""
+            if self._of_keys:
+                text = shown(detail)
+            elif kind == "set":
+                text = shortened(shown(detail))
             line = json.dumps([revision, seconds and local_time(seconds), kind, text])
         print(line, file=self._lines)
 
@@ -152,6 +157,7 @@ class _Listing:
             print_table(("revision", "time", "kind", "key" if self._of_keys else "value"), table)
 
     def _rows(self) -> Iterator[list[object]]:
+        """Yield the rows of the table. Of a change to many keys, only the first `LISTED` are shown."""
         for change, group in groupby(map(json.loads, self._lines), lambda row: row[:3]):
             count = 0
             for count, row in enumerate(group, 1):
@@ -216,17 +222,8 @@ def revert(
         if not dry_run:
             if plan.differences:
                 click.echo(f"Hint: --at {plan.revision} undoes this, in the history of the target", err=True)
-            try:
-                with progress("Writing") as show:
-                    core.run(plan.write, timeout, show)
-            except ReplidictError as error:
-                for note in getattr(error, "__notes__", ()):
-                    click.echo(note, err=True)
-                raise
-            except KeyboardInterrupt as error:
-                raise OutcomeUnknown(
-                    "interrupted after some keys may have been reverted. It is safe to revert again"
-                ) from error
+            with _explaining_failure(), progress("Writing") as show:
+                core.run(plan.write, timeout, show)
         else:
             core.run(plan.rehearse, timeout)
             if not as_json:
@@ -235,6 +232,21 @@ def revert(
     done = "Would revert" if dry_run else "Reverted"
     result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}
     print_result(as_json, result, f"{done} to revision {past.revision}: {words}")
+
+
+@contextmanager
+def _explaining_failure() -> Iterator[None]:
+    """If a revert fails or is interrupted while it writes, say what may have been written."""
+    try:
+        yield
+    except ReplidictError as error:
+        for note in getattr(error, "__notes__", ()):
+            click.echo(note, err=True)
+        raise
+    except KeyboardInterrupt as error:
+        raise OutcomeUnknown(
+            "interrupted after some keys may have been reverted. It is safe to revert again"
+        ) from error
 
 
 def _print_choice(source: str, when: When, state: str, target: str) -> None:
@@ -255,11 +267,10 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
         return connect_without_copy(nodes_of(node), timeout, protection)
     is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _names(node, path)
     try:
-        d = (
-            _open_directory(path, timeout)
-            if address == NO_NETWORK
-            else connect_without_copy([address], timeout, protection)
-        )
+        if address == NO_NETWORK:
+            d = _open_directory(path, timeout)
+        else:
+            d = connect_without_copy([address], timeout, protection)
     except ReplidictError:
         if address == NO_NETWORK or not is_other_exported:
             raise
@@ -288,9 +299,15 @@ def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
 
 
 def _list(differences: list[Deviation]) -> None:
+    """Print the first keys that a revert would add, change and delete."""
     kinds: dict[str, list[Deviation]] = {"add": [], "change": [], "delete": []}
     for each in differences:
-        kinds["add" if each.now is None else "delete" if each.then is None else "change"].append(each)
+        if each.now is None:
+            kinds["add"].append(each)
+        elif each.then is None:
+            kinds["delete"].append(each)
+        else:
+            kinds["change"].append(each)
     for kind, found in kinds.items():
         for each in found[:LISTED]:
             click.echo(f"{kind:<6}  {shown(decode_key(each.key))}")

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from replidict.api.for_adapters import fullest_quotas
 from replidict.cli.literals import hint_at_prefix, shown, utf8
 from replidict.cli.lock import connect_without_copy
-from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, reaching
+from replidict.cli.options import Protection, as_json_option, node_options, nodes_of, with_connector
 from replidict.cli.output import Failure, print_json, print_table, shortened, size
 from replidict.client.rpc import Client, UnreachableError
 from replidict.errors import AccessDenied, ReplidictError, counted, printable
@@ -85,7 +85,7 @@ def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
 
 @click.command()
 @as_json_option
-@reaching
+@with_connector
 def clients(connect: Callable[..., Client], as_json: bool) -> None:
     """List the programs that use the cluster.
 

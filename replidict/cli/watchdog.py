@@ -1,7 +1,7 @@
 """The watchdog of `replidict lock`: the parent process of the command. It kills the command with all its descendants
 when `replidict` dies or asks for that, or when a deadline passes. Not available on Windows.
 
-An interpreter of its own imports this module without the package, so it may import only the standard library.
+A separate interpreter imports this module without the package, so it may import only the standard library.
 
 Rules:
 
@@ -70,9 +70,10 @@ def adopt_orphans(enabled: bool = True) -> bool:
 
 def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
     """List the descendants of a process, parents first. Leaves out the `spared` processes and their descendants."""
-    children: dict[int, list[Process]] = {}
+    children: dict[int, list[Process]] = {}  # by the id of their parent
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # it may have ended
+            # After the name come the state, the parent, the group and the session. Field 17 counts the threads.
             fields = file.read().rpartition(b")")[2].split()
             is_alive = fields[0] != b"Z" or int(fields[17]) > 1  # a zombie's other threads may still be running
             if pid not in spared:
@@ -188,7 +189,8 @@ def main(orders: int, reports: int) -> None:
     words, variables, takes_terminal, deadline = order
     path, *command = map(bytes.fromhex, words)
     environment = {bytes.fromhex(name): bytes.fromhex(value) for name, value in variables.items()}
-    if not (pid := os.fork()):
+    pid = os.fork()
+    if pid == 0:  # this child becomes the command
         try:
             os.setpgid(0, 0)
             _die_with_watchdog(lifeline)

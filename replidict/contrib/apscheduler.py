@@ -226,6 +226,7 @@ class ReplidictJobStore(BaseJobStore):
             self._open = False
 
     def _wake_at_changes(self, watch: Watch[str, Any]) -> None:
+        """Wake the scheduler whenever a job changes, until the store is shut down. Runs in a thread of its own."""
         try:
             while True:
                 try:
@@ -245,7 +246,7 @@ class ReplidictJobStore(BaseJobStore):
         except ClosedError:
             pass
         except Exception:
-            self._logger.exception("jobs that other processes add are noticed late from now on")
+            self._logger.exception("the job store has stopped watching: jobs that other processes add are noticed late")
 
     def _reconnect(self) -> Watch[str, Any]:
         """Replace the dict that has stopped, and return a new watch. Raises `ClosedError` if the store is shut down."""
@@ -275,7 +276,7 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def lookup_job(self, job_id: str) -> Job | None:
-        self._d.barrier()  # rule 6
+        self._d.barrier()  # APScheduler writes the job back, so a stale read would undo another process's change
         key = self._key(job_id)
         stored = self._d.get(key)
         if stored is None:
@@ -287,10 +288,10 @@ class ReplidictJobStore(BaseJobStore):
     @override
     def get_due_jobs(self, now: dt.datetime) -> list[Job]:
         if self._in_use and self._candidate_in is not self._d:
-            self._follow_scheduler()  # rule 7
+            self._follow_scheduler()  # the store has reconnected, so run for leader in the new dict
         if not self._leads():
             return []
-        self._d.barrier()  # rule 1
+        self._d.barrier()  # run jobs only while a majority can be reached
         for job_id, (due, then) in list(self._unstored.items()):
             self._advance(job_id, due, then)
             del self._unstored[job_id]
@@ -306,9 +307,9 @@ class ReplidictJobStore(BaseJobStore):
         if not self._leads():
             return None
         try:
-            self._d.barrier()  # rule 6
+            self._d.barrier()  # to see the jobs that other processes have just added
             at = next((job.next_run_time for job in self._jobs(self._stored_jobs())), None)
-        except ReplidictError:  # rule 4: `get_due_jobs` will raise it
+        except ReplidictError:  # it would kill the scheduler's thread, so leave it to `get_due_jobs`
             return dt.datetime.now(dt.UTC) + RETRY
         latest = dt.datetime.now(dt.UTC) + RETRY_LOST
         is_clock_unset = time.time() < wall_times.EARLIEST  # the scheduler would sleep for decades
@@ -316,7 +317,7 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def get_all_jobs(self) -> list[Job]:
-        self._d.barrier()  # rule 6
+        self._d.barrier()  # to see the jobs that other processes have just added
         return list(self._jobs(self._stored_jobs()))
 
     def _key(self, job_id: str) -> str:
@@ -336,7 +337,7 @@ class ReplidictJobStore(BaseJobStore):
         for key in self._lost.keys() - keys:  # these jobs have been removed
             self._lost.pop(key, None)
         for key in keys:
-            with self._leaving(key):
+            with self._skipping_unrestorable(key):
                 stored = self._d.get(key)
                 if stored is not None:
                     found.append((stored["next_run_time"] or last, key, stored))
@@ -347,7 +348,7 @@ class ReplidictJobStore(BaseJobStore):
         for at, key, stored in found:
             if until is not None and at > until:
                 return
-            with self._leaving(key):
+            with self._skipping_unrestorable(key):
                 job = self._restored(key, stored)
                 self._lost.pop(key, None)
                 yield job
@@ -358,7 +359,7 @@ class ReplidictJobStore(BaseJobStore):
         return sorted(self._prefix + job_id for job_id in jobs if isinstance(job_id, str))
 
     @contextmanager
-    def _leaving(self, key: str) -> Iterator[None]:
+    def _skipping_unrestorable(self, key: str) -> Iterator[None]:
         """Skip a job that can't be restored, and log the error once (rule 5)."""
         try:
             yield
@@ -387,7 +388,7 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def add_job(self, job: Job) -> None:
-        with _refusing(job, self._pickle):
+        with _explaining_encoding_errors(job, self._pickle):
             if not self._d.add(self._key(job.id), self._stored(job)):
                 raise ConflictingIdError(job.id)
 
@@ -405,9 +406,10 @@ class ReplidictJobStore(BaseJobStore):
         def write(t: Transaction[str, Any]) -> None:
             if key not in t:
                 raise JobLookupError(job.id)
-            t[key] = stored | {part: value for part, value in t[key].items() if same_time and part in _TIMES}
+            kept_times = {part: value for part, value in t[key].items() if same_time and part in _TIMES}
+            t[key] = stored | kept_times
 
-        with _refusing(job, self._pickle):
+        with _explaining_encoding_errors(job, self._pickle):
             stored = self._stored(job)
             self._d.transact(write)
 
@@ -448,7 +450,7 @@ class ReplidictJobStore(BaseJobStore):
         ]
         for key, stored in wrong:
             job = None
-            with self._leaving(key):
+            with self._skipping_unrestorable(key):
                 job = self._restored(key, stored)
             if job is not None:
                 then = _corrected(job.trigger, stored["next_run_time"], stored["stored_at"], now)
@@ -508,7 +510,7 @@ def _corrected(trigger: BaseTrigger, planned: dt.datetime, stored_at: float, now
 
 
 @contextmanager
-def _refusing(job: Job, pickle: bool) -> Iterator[None]:
+def _explaining_encoding_errors(job: Job, pickle: bool) -> Iterator[None]:
     """Add the id of the job, and a hint about `pickle=True`, to the message of an `EncodingError`."""
     try:
         with ErrorsWithoutKeys("" if pickle else "ReplidictJobStore(pickle=True)"):

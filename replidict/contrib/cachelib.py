@@ -112,7 +112,7 @@ class ReplidictCache(BaseCache):
 
     @property
     def _own(self) -> str:
-        """The prefix of the entries that this cache reads and writes (rule 2)."""
+        """The prefix of the entries that this cache reads and writes. Each serializer has its own."""
         kind = "plain" if self.serializer is None else type(self.serializer).__name__
         return f"{self._prefix}{kind}/"
 

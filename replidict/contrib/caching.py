@@ -1,4 +1,4 @@
-"""What the caches of Django and cachelib do with a value that the dict can't take as it is.
+"""Handles values that the dict refuses, because it is full or can't encode them, for the Django and cachelib caches.
 
 Rules:
 

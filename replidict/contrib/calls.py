@@ -1,4 +1,4 @@
-"""Handles the errors of an adapter's calls: keeps keys out of their messages, and retries when a token has ended.
+"""Handles the errors of an adapter's calls: keeps keys out of their messages, and retries if a token is revoked.
 
 Keys may be secrets, such as session ids, and frameworks write every error to their logs.
 """

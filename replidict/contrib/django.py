@@ -171,7 +171,9 @@ class ReplidictCache(BaseCache):
         if not _is_session(key):  # Django's warning would show the session id
             self.validate_key(name)
         made = fitted(self._dict, self._prefix, name)
-        return self._own + digest(name) if self._limited and not made.endswith(name) else made  # rule 5
+        if self._limited and not made.endswith(name):
+            return self._own + digest(name)  # `MAX_ENTRIES` counts only keys that still begin with `KEY_PREFIX`
+        return made
 
     @property
     def _own(self) -> str:
@@ -255,7 +257,8 @@ class ReplidictCache(BaseCache):
 
     @contextmanager
     def _following_the_database(self, keys: Mapping[str, Any]) -> Iterator[None]:
-        """Apply rule 6 to a write. `keys` has the caller's keys by those in the dict."""
+        """If a write of a `cached_db` session fails, delete its outdated copy once the cluster is back. `keys` maps
+        the keys in the dict to the caller's."""
         try:
             yield
         except ReplidictError:
@@ -287,7 +290,7 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        """Add to a number atomically (rule 2). The key keeps its timeout."""
+        """Add to a number atomically. The key must exist, and keeps its timeout."""
         made = self.make_and_validate_key(key, version)
         entries = self._entries
         with before_a_write():
@@ -331,7 +334,7 @@ class ReplidictCache(BaseCache):
             self._entries.clear(prefix, self._own)
 
     def _make_room(self, keys: Mapping[str, Any]) -> None:
-        """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` has the caller's keys by those in the dict."""
+        """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` maps the keys in the dict to the caller's."""
         if self._max_bytes and self._chosen_prefix:
             if self._quota_covers_sessions:
                 warn_of_sessions(self._dict, self._chosen_prefix, self._prefix)
@@ -361,19 +364,26 @@ class ReplidictCache(BaseCache):
         entries = self._entries
         most = self._max_entries
         own = self._own
-        if (count := len(entries.d.sub(own))) < most:
+        count = len(entries.d.sub(own))
+        if count < most:
             return
-        spared = self._spared(own, sessions=not any(map(_is_session, keys.values())))
+        writes_session = any(map(_is_session, keys.values()))
+        spared = self._spared(own, sessions=not writes_session)
         count -= sum(len(entries.d.sub(prefix)) for prefix in spared)
-        if count < most or len(entries.read(keys).stored) == len(keys):
+        if count < most:
+            return
+        if len(entries.read(keys).stored) == len(keys):  # the write adds no entry
             return
         seen = entries.listing(own, linearizable=True)  # another process may just have made room
-        if len(present := [key for key in seen.stored if not key.startswith(spared)]) >= most:
+        present = [key for key in seen.stored if not key.startswith(spared)]
+        if len(present) >= most:
             present.sort(key=seen.expiry)
-            entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
+            evicted = len(present) // self._cull_frequency if self._cull_frequency else len(present)
+            entries.delete_many(present[:evicted])
 
     def _spared(self, own: str, sessions: bool) -> tuple[str, ...]:
-        """Return the prefixes under `own` whose entries this alias must not evict (rule 5)."""
+        """Return the prefixes under `own` whose entries this alias must not evict: those of other aliases and,
+        with `sessions`, those of sessions."""
         spared = []
         for alias in (self, *self._aliases):
             if alias._own != own:

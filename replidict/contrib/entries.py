@@ -1,4 +1,4 @@
-"""`TimedEntries`: keys whose timeout also runs by the wall clock, for the adapters whose libraries promise a timeout.
+"""`TimedEntries`: the keys of caches and rate limiters, which expire by the wall clock as well as by their `ttl`.
 
 The dict's own `ttl` may stand still while the whole cluster is down, for instance during a reboot. A session or a token
 must not outlive its timeout for that reason. So each entry with a timeout has a *deadline*: the Unix time at which it
@@ -209,12 +209,15 @@ class TimedEntries:
     # -- reading ------------------------------------------------------------------------------------------------------
 
     def read(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
-        """Read entries (rule 4). Pass `second_keys=False` for keys that were never given a deadline."""
+        """Read entries with their deadlines. Pass `second_keys=False` for keys that were never given a deadline."""
         wanted = [*dict.fromkeys(keys)]
         pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
         found = self._lookup(linearizable).keys([*pairs.values(), *wanted])
-        if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
-            found = _without(found, pairs) | self._lookup().keys([*pairs.values(), *pairs])
+        if second_keys and not pairs:
+            # Entries from before level 6 may still have second keys, so read them again together with those.
+            pairs = self._paired(_undated(wanted, found))
+            if pairs:
+                found = _without(found, pairs) | self._lookup().keys([*pairs.values(), *pairs])
         return EntriesRead(wanted, pairs, found)
 
     async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
@@ -222,8 +225,10 @@ class TimedEntries:
         wanted = [*dict.fromkeys(keys)]
         pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
         found = await self._lookup(linearizable).akeys([*pairs.values(), *wanted])
-        if second_keys and not pairs and (pairs := self._paired(_undated(wanted, found))):
-            found = _without(found, pairs) | await self._lookup().akeys([*pairs.values(), *pairs])
+        if second_keys and not pairs:
+            pairs = self._paired(_undated(wanted, found))
+            if pairs:
+                found = _without(found, pairs) | await self._lookup().akeys([*pairs.values(), *pairs])
         return EntriesRead(wanted, pairs, found)
 
     def listing(self, prefix: str, linearizable: bool) -> EntriesRead:
@@ -351,11 +356,8 @@ class TimedEntries:
         with before_a_write():
             has_one_key = self._has_one_key()
             seen = self.read([key])
-            if (
-                not has_one_key
-                and key not in seen
-                and self.d.transact(self._create, key, by, ttl, timeout=self._timeout)
-            ):
+            must_create = not has_one_key and key not in seen  # together with its second key
+            if must_create and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         if has_one_key:
             if seen.is_overdue(key) and (revision := seen.revision(key)):  # perhaps by a second key
@@ -373,11 +375,8 @@ class TimedEntries:
         with before_a_write():
             has_one_key = await self._ahas_one_key()
             seen = await self.aread([key])
-            if (
-                not has_one_key
-                and key not in seen
-                and await a.transact(self._create, key, by, ttl, timeout=self._timeout)
-            ):
+            must_create = not has_one_key and key not in seen
+            if must_create and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
         if has_one_key:
             if seen.is_overdue(key) and (revision := seen.revision(key)):
@@ -436,10 +435,11 @@ class TimedEntries:
     def _create(self, t: Transaction[str, Any], key: str, value: int, ttl: float | None) -> bool:
         """Store a counter if there is none. Returns whether there was none."""
         if key in t:
-            # No round trip between the two ttls.
+            # Read the second key first, so that no round trip separates the readings of the two ttls.
             found = t.versioned(self.deadline_key(key))
             counter = t.versioned(key)
-            if not (counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()):
+            is_overdue = counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()
+            if not is_overdue:
                 return False
         t.set_many(self._with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))
         return True

@@ -153,7 +153,7 @@ class ReplidictStore(
     async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
         entries = self._entries
         ttl = ttl_of(timeout)
-        values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
+        values = [json.loads(entry.value_as_json) for entry in given.values()]  # as the library's own stores do
         pairs = dict(zip(self._keys(collection, given), values, strict=True))
         try:
             with ErrorsWithoutKeys():
@@ -216,7 +216,7 @@ class ReplidictStore(
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:
-    """Return an entry, unless it has expired (rule 3)."""
+    """Return an entry, unless it has expired by the cluster's clock or by the wall clock."""
     left = seen.seconds_left(key)
     value = seen.get(key)
     if value is None:

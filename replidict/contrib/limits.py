@@ -157,7 +157,7 @@ class ReplidictStorage(
 
     @guarded
     def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
-        """Read keys of the dict (rule 3). Only a fixed window has a deadline."""
+        """Read keys of the dict, by default linearizably. Only a fixed window has a deadline."""
         return self._entries.read(keys, self._linearizable, second_keys=is_fixed)
 
     def _fixed(self, key: str) -> str:
@@ -237,14 +237,17 @@ class ReplidictStorage(
         now = time.time()
         previous, current = self._sliding(key, expiry, now)
         count = t.get(current, 0)
-        if math.floor(t.get(previous, 0) * (1 - now % expiry / expiry) + count) + amount > limit:
+        overlap = 1 - now % expiry / expiry  # how much of the previous window is inside the sliding one
+        weighted_count = math.floor(t.get(previous, 0) * overlap + count)
+        if weighted_count + amount > limit:
             return False
         t.set(current, count + amount, ttl=2 * expiry)
         return True
 
     @override
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        keys = self._sliding(key, expiry, now := time.time())
+        now = time.time()
+        keys = self._sliding(key, expiry, now)
         return _sliding_window(self._read(*keys), keys, expiry, now)
 
     @override
@@ -308,7 +311,7 @@ class AsyncReplidictStorage(
 
     @guarded
     async def _read(self, *keys: str, is_fixed: bool = False) -> EntriesRead:
-        """Read keys of the dict, which must be open (rule 3)."""
+        """Like `ReplidictStorage._read`. The dict must be open."""
         return await self._sync._entries.aread(keys, self._sync._linearizable, second_keys=is_fixed)
 
     @override
@@ -354,7 +357,8 @@ class AsyncReplidictStorage(
     @override
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         await self._open()
-        keys = self._sync._sliding(key, expiry, now := time.time())
+        now = time.time()
+        keys = self._sync._sliding(key, expiry, now)
         return _sliding_window(await self._read(*keys), keys, expiry, now)
 
     @override

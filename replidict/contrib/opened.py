@@ -6,7 +6,7 @@ A shared dict copies what any of its adapters needs. If an adapter is created la
 replaces the dict with one that copies that, too. The old dict is closed once its calls have had time to end. A
 program that keeps creating adapters, for instance one for each customer, soon gets a dict that copies everything.
 
-A connected dict stops for good if its cluster is restored or founded again, or if its token is revoked or narrowed. Its
+A connected dict stops for good if its cluster is restored or created again, or if its token is revoked or narrowed. Its
 adapters then connect again, and read the token again if it is a file or a function.
 """
 
@@ -203,7 +203,8 @@ def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
             raise ValueError(
                 f"this process has opened {source.place!r} with different arguments: give the same {names} everywhere"
             )
-    return shared.view(source.timeout) if all(each.startswith(present.prefixes) for each in source.prefixes) else None
+    copies_enough = all(each.startswith(present.prefixes) for each in source.prefixes)
+    return shared.view(source.timeout) if copies_enough else None
 
 
 def opened(source: Source) -> ReplicatedDict[str, Any]:
@@ -221,7 +222,8 @@ def opened(source: Source) -> ReplicatedDict[str, Any]:
     if not lock.acquire(timeout=system_timeout(source.timeout) if "connect" in source.arguments else -1):
         raise ReadTimeout(f"this process has not connected to {source.place} yet: check that the nodes are reachable")
     try:
-        return _open(source) if (d := _usable(source)) is None else d
+        d = _usable(source)  # another thread may have opened it meanwhile
+        return _open(source) if d is None else d
     finally:
         lock.release()
 
@@ -240,10 +242,11 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
         d = open_dict(**source.arguments, timeout=source.timeout, copy=prefixes)
     except AccessDenied:
         # The token may only lack the prefix of another adapter, which must not stop this one.
-        in_use = {*source.prefixes, *(old.source.prefixes if old else ())}
-        if in_use == prefixes:
+        essential = {*source.prefixes, *(old.source.prefixes if old else ())}
+        if essential == prefixes:
             raise
-        d = open_dict(**source.arguments, timeout=source.timeout, copy=(prefixes := in_use))
+        prefixes = essential
+        d = open_dict(**source.arguments, timeout=source.timeout, copy=prefixes)
     if old is not None:
         with suppress(ReplidictError):
             d.barrier(timeout=CATCH_UP_WITHIN)  # so that the adapters still read their own writes
@@ -262,6 +265,7 @@ def _close_later(d: ReplicatedDict[str, Any], seconds: float) -> None:
 
 
 def _close_replaced(timer: threading.Timer) -> None:
+    """Close a dict that was replaced, or try again later if it still holds jobs or leases."""
     if (d := _replaced.get(timer)) is not None:
         if any(d is in_use.get(user) for reference in in_use.keyrefs() if (user := reference()) is not None):
             _close_later(d, timer.interval)

@@ -152,10 +152,11 @@ class ReplidictDCS(AbstractDCS):
         """
         if self._ctl:
             return self._call(function)  # it would report False as a conflict with somebody else's change
+        timeout = min(timeout, self._retry_timeout)
+        if self._has_failed:
+            timeout = min(timeout, self.loop_wait / 5)
         try:
-            return self._call(
-                function, min(timeout, self._retry_timeout, self.loop_wait / 5 if self._has_failed else inf)
-            )
+            return self._call(function, timeout)
         except DCSError:
             return False
 
@@ -416,6 +417,7 @@ def _check_other_sections(config: Config | dict[str, Any], section: Section) -> 
 
 
 def _stores(config: Config | dict[str, Any] | None = None) -> Iterator[tuple[str, type[AbstractDCS]]]:
+    """Replaces Patroni's `iter_dcs_classes`: yield its own stores, and then this one."""
     if config is not None and SECTION in config:
         try:
             section = Section.parse(config[SECTION])  # Patroni takes for granted that it is a mapping

@@ -84,11 +84,11 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         patronictl always connects. With a member's settings, it tries all the addresses that they name.
         """
         member = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
-        if patronictl:
-            addresses = listed(self.connect) or [
-                each for given in (self.address, self.peers, self.join, self.discover) for each in listed(given)
-            ]
-        elif (addresses := listed(self.connect)) and member:
+        addresses = listed(self.connect)
+        if patronictl and not addresses:
+            for given in (self.address, self.peers, self.join, self.discover):
+                addresses += listed(given)
+        elif not patronictl and addresses and member:
             raise ValueError(f"`connect` is for a client, and `{next(iter(member))}` for a member: remove one of them")
         if addresses:
             for address in addresses:
@@ -100,7 +100,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         if not (self.data_dir and self.address):
             raise ValueError("give `data_dir` and `address` to run a member, or `connect` to use other machines")
         if not {"peers", "discover", "join"} & member.keys():
-            # Otherwise each machine would found a cluster of its own, and have a primary of its own.
+            # Otherwise each machine would create a cluster of its own, and have a primary of its own.
             raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
         member |= {name: listed(member[name]) for name in ("peers", "discover") if name in member}
         _check_own_port(self.address, member.get("peers", []))
@@ -137,7 +137,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _check_own_port(address: str, peers: list[str]) -> None:
-    """Raise `ValueError` if `peers` lists several machines, and this one only with another port. That typo would found
+    """Raise `ValueError` if `peers` lists several machines, and this one only with another port. That typo would create
     a cluster with an additional member that never starts."""
     by_host = {peer.rpartition(":")[0]: peer for peer in peers}
     if address not in peers and len(by_host) > 1 and (listed := by_host.get(address.rpartition(":")[0])):

@@ -1,4 +1,4 @@
-"""Lets an adapter give its keys an evicting quota, or tell the operator how to."""
+"""Sets the evicting quota for an adapter's `max_bytes`. If that is not allowed, logs the command that sets it."""
 
 from __future__ import annotations
 

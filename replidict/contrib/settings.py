@@ -28,7 +28,7 @@ from replidict.api.for_adapters import (
     warn_caller,
     warn_of_missing_unit,
 )
-from replidict.contrib.url_slips import adds_up, warn_of_slips
+from replidict.contrib.url_mistakes import adds_up, warn_of_mistakes
 from replidict.runtime.paths import expand_home
 from replidict.token_keys import is_token
 
@@ -56,7 +56,7 @@ def is_url(location: object) -> bool:
 
 def parse_url(url: str) -> dict[str, Any]:
     """Return the settings in a URL. `path` is its directory, or None. Raises `ValueError` if the URL is invalid, and
-    warns of anything in it that is not read as it seems to be meant."""
+    warns of likely mistakes in it."""
     parts = urlsplit(url.strip())
     if parts.netloc:
         host = re.split("[&=]", parts.netloc.rpartition("@")[2])[0]  # without any credentials
@@ -67,7 +67,7 @@ def parse_url(url: str) -> dict[str, Any]:
             settings[name] = listed(",".join(texts)) if name == "copy" else texts
         elif texts[-1] or name == "peers":
             settings[name] = argument_of(name, texts[-1])
-    warn_of_slips(url)
+    warn_of_mistakes(url)
     return settings | {"path": path_in_url(parts.path) or None}
 
 
@@ -81,7 +81,7 @@ def overridden(settings: Mapping[str, Any], winning: Mapping[str, Any], winner: 
 
 
 def with_url(arguments: Mapping[str, Any], url: str, adapter: type | None = None) -> dict[str, Any]:
-    """Override arguments with the settings in a URL. Those that have their default in `adapter` were not given."""
+    """Override arguments with the settings in a URL. Warn of each, unless it had its default value in `adapter`."""
     parameters = signature(adapter).parameters if adapter else {}
     defaults = {name: each.default for name, each in parameters.items()}
     given = {name: value for name, value in arguments.items() if name not in defaults or value != defaults[name]}

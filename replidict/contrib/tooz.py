@@ -6,7 +6,7 @@ Rules:
    directory share one node.
 2. Each group membership is stored as a key that is attached to the coordinator's lease, so it is deleted when the
    coordinator stops or its process dies.
-3. Reads are linearizable: they include every write that any coordinator completed before the read began.
+3. Each read begins with a `barrier`, so it includes every write that any coordinator completed before.
 4. Each tooz lock, and the leadership of each group, is a `replidict.Lock`.
 5. If a connected dict has stopped, the next call connects again. Locks are lost then, and `heartbeat` restores the
    memberships.
@@ -74,7 +74,7 @@ Answer = TypeVar("Answer")
 Capabilities = dict[str, Any]
 
 
-def _answered(call: Callable[P, Answer]) -> Callable[P, CoordAsyncResult[Answer]]:
+def _as_async_result(call: Callable[P, Answer]) -> Callable[P, CoordAsyncResult[Answer]]:
     """Make a method return its result or error as a `CoordAsyncResult`. The method still runs synchronously, so calls
     take effect in order."""
 
@@ -171,7 +171,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     @property
     def _d(self) -> ReplicatedDict[str, Any]:
-        """The dict, after connecting again if that is necessary (rule 5)."""
+        """The dict, after connecting again if an error has stopped it."""
         if must_reconnect(stopped := self._dict):
             with self._connecting:
                 if self._dict is stopped and self._started and not self._stopping:
@@ -223,19 +223,19 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     # -- groups -------------------------------------------------------------------------------------------------------
 
     @override
-    @_answered
+    @_as_async_result
     def create_group(self, group_id: bytes) -> None:
         if not self._d.add(_group(group_id), None):
             raise coordination.GroupAlreadyExist(group_id)
 
     @override
-    @_answered
+    @_as_async_result
     def get_groups(self) -> list[bytes]:
-        self._d.barrier()  # rule 3
+        self._d.barrier()
         return [unquote_to_bytes(key) for key in self._d.sub(GROUPS)]
 
     @override
-    @_answered
+    @_as_async_result
     def delete_group(self, group_id: bytes) -> None:
         def delete(t: Transaction[str, Any]) -> None:
             if _group(group_id) not in t:
@@ -247,7 +247,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._decide(delete)
 
     @override
-    @_answered
+    @_as_async_result
     def join_group(self, group_id: bytes, capabilities: Capabilities | None = None) -> None:
         key = _members(group_id, self._member_id)
 
@@ -261,7 +261,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._write_member(group_id, capabilities, join)
 
     @override
-    @_answered
+    @_as_async_result
     def leave_group(self, group_id: bytes) -> None:
         with self._joining:
             was_member = self._d.delete(_members(group_id, self._member_id))
@@ -271,7 +271,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._joined_groups.discard(_bytes(group_id))
 
     @override
-    @_answered
+    @_as_async_result
     def update_capabilities(self, group_id: bytes, capabilities: Capabilities) -> None:
         key = _members(group_id, self._member_id)
 
@@ -283,22 +283,22 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._write_member(group_id, capabilities, write)
 
     @override
-    @_answered
+    @_as_async_result
     def get_members(self, group_id: bytes) -> set[bytes]:
         return set(self.get_members_with_capabilities(group_id).get())
 
     @override
-    @_answered
+    @_as_async_result
     def get_members_with_capabilities(self, group_id: bytes) -> dict[bytes, Capabilities | None]:
-        self._d.barrier()  # rule 3
+        self._d.barrier()
         if _group(group_id) not in self._d:
             raise coordination.GroupNotCreated(group_id)
         return {unquote_to_bytes(key): found for key, found in self._d.sub(_members(group_id)).items()}
 
     @override
-    @_answered
+    @_as_async_result
     def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> Capabilities | None:
-        self._d.barrier()  # rule 3
+        self._d.barrier()
         key = _members(group_id, member_id)
         if key not in self._d:
             raise coordination.MemberNotJoined(group_id, member_id)
@@ -306,7 +306,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         return found
 
     @override
-    @_answered
+    @_as_async_result
     def get_member_info(self, group_id: bytes, member_id: bytes) -> dict[str, Any]:
         return {"capabilities": self.get_member_capabilities(group_id, member_id).get()}
 
@@ -327,7 +327,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 raise unknown
 
     def _decide(self, write: Callable[[Transaction[str, Any]], None]) -> None:
-        self._d.barrier()  # rule 3
+        """Run a transaction that sees every completed write, even if it only reads and then raises an error."""
+        self._d.barrier()
         self._d.transact(write)
 
     # -- leaders and locks --------------------------------------------------------------------------------------------
@@ -356,9 +357,9 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         return lock is not None and _released(lock)
 
     @override
-    @_answered
+    @_as_async_result
     def get_leader(self, group_id: bytes) -> Any:  # None if there is no leader, as in tooz's own drivers
-        self._d.barrier()  # rule 3
+        self._d.barrier()
         found = self._d.leader(_leader(group_id))
         return None if found is None else unquote_to_bytes(found.info)
 
@@ -416,7 +417,7 @@ class ReplidictLock(locking.Lock):
     @override
     def break_(self) -> bool:
         with _translated():
-            self._dict().barrier()  # rule 3
+            self._dict().barrier()
             tokens = [each.token for each in self._dict().locks() if each.name == self._in_cluster]
             broken = [self._dict().break_lock(self._in_cluster, token=token) for token in tokens]
         return any(broken)

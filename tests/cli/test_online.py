@@ -32,7 +32,7 @@ from replidict.cli import cluster as command_cluster
 from replidict.cli import disk
 from replidict.cli.literals import for_scripts, from_input, hint_at_literal, read, shown
 from replidict.cli.main import main
-from replidict.cli.options import reaching
+from replidict.cli.options import with_connector
 from replidict.cli.output import Failure
 from replidict.client.rpc import Client, UnreachableError
 from replidict.fsm.values.codec import literal
@@ -495,7 +495,7 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
     given = ["--node", address, "--cert", str(mine), "--cert-key", str(mine), "--ca", str(certificates.ca)]
 
     @click.command()
-    @reaching
+    @with_connector
     def connect_twice(connect: Callable[..., Client]) -> None:
         with pytest.raises(SecurityError):
             connect()

@@ -22,7 +22,7 @@ from replidict.contrib.limits import ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.contrib.patroni_config import Section
 from replidict.contrib.settings import parse_url, with_files
-from replidict.contrib.url_slips import NAMES
+from replidict.contrib.url_mistakes import NAMES
 from replidict.token_keys import new_token
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import QUICK, cluster, free_addresses

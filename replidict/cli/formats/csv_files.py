@@ -156,6 +156,7 @@ def _first_rows(lines: list[str], separator: str) -> list[_Row]:
 
 def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
     """Return the header and the rows above it. `readings` has the first rows for each separator."""
+    # Each candidate is a list of rows, the last of which has the name of the key's column.
     found = [rows[: index + 1] for rows in readings for index, row in enumerate(rows) if name_among(row.filled, key)]
     if not found:
         raise _without_header(readings, key)
@@ -171,6 +172,7 @@ def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
 
 
 def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
+    """Return the error for a file in which no row has the name of the key's column."""
     rows = [row for reading in readings for row in reading if row.text.strip(f"{SEPARATORS} \r\n") and row.filled]
     if not rows:
         return InvalidFile("it is empty")
@@ -205,7 +207,8 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
     above = header
     has_hinted = False
     for row, below in pairwise(chain(rows, [_Row(header.separator, 0, [], [])])):
-        if above is header and "---" in row.text and all(map(_DASHES.fullmatch, row.filled)):
+        underlines_header = above is header and "---" in row.text and all(map(_DASHES.fullmatch, row.filled))
+        if underlines_header:
             hint(f"line {row.line} has only dashes, so it is not imported")
             continue
         if name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
@@ -260,8 +263,8 @@ def _has_number(row: _Row) -> bool:
 
 
 def _rows_below(header: _Row, lines: Iterator[str]) -> Iterator[_Row]:
-    """Yield the rows below the header that are not empty. Raises `InvalidFile` if quotes may have merged some (rule
-    4)."""
+    """Yield the rows below the header that are not empty. Raises `InvalidFile` if a quote may have joined several
+    rows into one cell, because databases write tabs and bars without quoting."""
     separator = header.separator
     has_quoted_name = any(cell.startswith('"') for cell in header.text.split(separator))
     may_lack_quoting = separator in "\t|" and len(header.filled) > 1 and not has_quoted_name
@@ -295,6 +298,7 @@ def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Itera
     if (first := next(rows, None)) is None:
         return
     names = _names_in(header)
+    # pandas and R write their index as a first column without a name.
     index = "" if names[0] else first.cells[0].strip()
     has_row_numbers = index in ("0", "1")
     keeps_index = bool(index) and not has_row_numbers

@@ -126,6 +126,7 @@ def read_entries(
 
 
 def _read_json(text: str, file_format: str | None) -> Iterator[FileEntry]:
+    """Read JSON objects, or an export of etcd or Consul. If `file_format` is None, their shape decides."""
     detect = file_format is None
     for number, (line, value) in enumerate(parse_json(text)):
         if file_format == "etcd" or (detect and is_etcd(value)):
@@ -168,6 +169,7 @@ def _read_probable_env(text: str, longest: int) -> Iterator[FileEntry]:
 
 
 def _read_probable_toml(text: str, longest: int) -> Iterator[FileEntry]:
+    """Read a file of unknown format as TOML. If that fails, the error says which format it seems to have."""
     try:
         entries = read_toml(text, longest)
     except NotToml as error:
@@ -176,7 +178,8 @@ def _read_probable_toml(text: str, longest: int) -> Iterator[FileEntry]:
                 raise InvalidFile(f"this looks like {_with_advice(description)}. It is {error}") from error
         advice = "If it is a .env file, pass --format env. If it is CSV, pass --key COLUMN"
         raise InvalidFile(f"it is not a JSON object, and {error}. {advice}") from error
-    if (respelled := _RESPELLED.search(text)) and not _TYPICAL_TOML.search(text):
+    respelled = _RESPELLED.search(text)
+    if respelled and not _TYPICAL_TOML.search(text):
         raise _ambiguous(line_at(text, respelled.start()))
     return entries
 

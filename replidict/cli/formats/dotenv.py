@@ -33,7 +33,8 @@ def read_dotenv(text: str) -> Iterator[FileEntry]:
     at = 0
     line = 1
     while at < len(text):
-        if not (end := _IGNORED.match(text, at)):
+        end = _IGNORED.match(text, at)  # comments and blank lines
+        if not end:
             if not (name := _NAME.match(text, at)):
                 raise InvalidFile("a line of a .env file must have the form NAME=value", line)
             key = name[1]

@@ -109,7 +109,8 @@ def entry_of(fields: dict[str, Any], line: int | None) -> FileEntry:
         raise ValueError("expires_at_ms must be a Unix time in whole milliseconds, and needs a ttl")
     job = _job_of(fields["key"], fields["job"]) if "job" in fields else None
     # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
-    return FileEntry(line, fields["key"], fields["value"], ttl and float(min(ttl, sys.float_info.max)), job, wall_ms)
+    seconds = None if ttl is None else float(min(ttl, sys.float_info.max))
+    return FileEntry(line, fields["key"], fields["value"], seconds, job, wall_ms)
 
 
 def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:

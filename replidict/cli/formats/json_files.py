@@ -73,7 +73,7 @@ def _find_duplicate(text: str, at: int) -> InvalidFile:
             opened.append({})
         elif token[0] == "}":
             opened.pop()
-        elif token[2]:
+        elif token[2]:  # a colon follows the string, so it is the name of a member
             name = json.loads(token[1])
             first = opened[-1].setdefault(name, token.start())
             if first != token.start():

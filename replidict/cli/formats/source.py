@@ -134,29 +134,29 @@ def split_lines(chunks: Iterable[str], limit: int) -> Iterator[str]:
     """Yield each line with its ending. Raises `InvalidFile` as soon as a line is known to be longer than `limit`."""
     number = 1
     length = 0
-    pieces: list[str] = []
+    parts: list[str] = []
     for chunk in chunks:
-        for piece in _LINE.findall(chunk):
-            pieces.append(piece)
-            length += len(piece)
-            if piece.endswith(("\n", "\r")):
-                yield "".join(pieces)
+        for part in _LINE.findall(chunk):
+            parts.append(part)
+            length += len(part)
+            if part.endswith(("\n", "\r")):
+                yield "".join(parts)
                 number += 1
                 length = 0
-                pieces = []
+                parts = []
         if length > limit:
             raise too_long(limit, number)
     if length:
-        yield "".join(pieces)
+        yield "".join(parts)
 
 
 def join_chunks(chunks: Iterable[str], limit: int) -> str:
     """Return the whole text. Raises `InvalidFile` as soon as it is known to be longer than `limit`."""
-    pieces = []
+    parts = []
     length = 0
     for chunk in chunks:
         length += len(chunk)
         if length > limit:
             raise InvalidFile(f"it has more than {limit:,} characters, and is neither an export nor a table: split it")
-        pieces.append(chunk)
-    return "".join(pieces)
+        parts.append(chunk)
+    return "".join(parts)

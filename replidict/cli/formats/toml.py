@@ -52,8 +52,14 @@ def _check_tokens(text: str, longest_entry: int) -> None:
     items = 0
     for token in _TOKEN.finditer(text):
         start, end = token.span()
-        depth += (token.lastgroup == "open") - (token.lastgroup == "close")
-        items = items + (token.lastgroup not in ("comment", "close")) if depth else 0
+        if token.lastgroup == "open":
+            depth += 1
+        elif token.lastgroup == "close":
+            depth -= 1
+        if not depth:
+            items = 0
+        elif token.lastgroup not in ("comment", "close"):
+            items += 1
         if items > longest_entry // TEXT_PER_BYTE:
             raise InvalidFile("this array or table has more items than a value can hold", line_at(text, start))
         if token["too_deep"]:

@@ -20,7 +20,7 @@ from typing_extensions import override
 from replidict import DictFull, ReplidictError
 from replidict.api.for_adapters import BlindWrite, Lookup
 from replidict.contrib.celery.chords import Chord
-from replidict.contrib.celery.pieces import sending_callback
+from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.room import expected_quotas
 from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
@@ -153,7 +153,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             write = BlindWrite({key: self._unfinished.get(key)}, {key: (value, ttl)})
             if part is not None and len(value) <= COMBINED_MAX and (write | part).commit(d):
                 return
-            while (revision := write.commit(d)) is None:
+            while (revision := write.commit(d)) is None:  # another process has written the key
                 present, write.expected[key] = d.versioned(key) or (None, None)
                 if present is not None and self.decode(present)["status"] == states.SUCCESS:
                     break
@@ -161,7 +161,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             if part is not None:
                 part.commit(d)
 
-        self._site.call(store, patient=True if state in states.READY_STATES else None)
+        self._site.call(store, wait_out_outage=True if state in states.READY_STATES else None)
 
     # -- waiting for results ------------------------------------------------------------------------------------------
 
@@ -241,7 +241,8 @@ class ReplidictBackend(KeyValueStoreBackend):
     def _chord(self, group_id: str) -> Chord:
         if (lifetime := self.app.conf.get("result_chord_expires")) is not None:
             return Chord(self._site, group_id, _ttl_of(self.prepare_expires(lifetime)))
-        return Chord(self._site, group_id, (ttl := _ttl_of(self.expires)) and max(ttl, CHORD_LIFETIME))
+        ttl = _ttl_of(self.expires)
+        return Chord(self._site, group_id, None if ttl is None else max(ttl, CHORD_LIFETIME))
 
     @override
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
@@ -281,9 +282,9 @@ class ReplidictBackend(KeyValueStoreBackend):
         if not (request.id and request.group):
             return
         try:
-            self._site.call(self._part(request, state, result).commit, patient=True)
+            self._site.call(self._part(request, state, result).commit, wait_out_outage=True)
         except (MessageTooLarge, DictFull) as error:
-            self._site.call(self._part(request, states.FAILURE, error).commit, patient=True)
+            self._site.call(self._part(request, states.FAILURE, error).commit, wait_out_outage=True)
         self._finish_chord(request)
 
     def _part(self, request: Any, state: str, result: Any) -> BlindWrite:
@@ -311,9 +312,8 @@ class ReplidictBackend(KeyValueStoreBackend):
     def _results_of(self, parts: list[Any], shape: list[Any] | None) -> list[Any]:
         """Return the argument of a chord's callback. Raises `ChordError` if a part has failed."""
         results = {}
-        for _, task_id, state, result in sorted(
-            map(self.decode, parts), key=lambda part: inf if part[0] is None else part[0]
-        ):
+        in_order = sorted(map(self.decode, parts), key=lambda part: inf if part[0] is None else part[0])
+        for _, task_id, state, result in in_order:
             results[task_id] = self._value_of(task_id, state, result)
 
         def fill(item: str | list[Any]) -> Any:

@@ -75,7 +75,7 @@ class _Record(TypedDict):
     total_run_count: int
     schedule: str
     by: str
-    replaced: NotRequired[str]  # rule 6
+    replaced: NotRequired[str]  # the earlier `last_run_at`, if it was replaced because a clock was wrong
 
 
 class Scheduler(beat.Scheduler):
@@ -140,7 +140,7 @@ class Scheduler(beat.Scheduler):
             if due or self._claim is not None:
                 self._send(due)
         except ReplidictError as error:
-            if not self._may_pass(error, d):
+            if not self._is_temporary(error, d):
                 raise  # waiting would not help, so let beat exit
             self._log_outage("beat sends nothing until it can use the cluster again: %s", error)
             return wait
@@ -154,7 +154,7 @@ class Scheduler(beat.Scheduler):
         self._resign()
         super().close()
 
-    def _may_pass(self, error: ReplidictError, d: ReplicatedDict[str, Any] | None) -> bool:
+    def _is_temporary(self, error: ReplidictError, d: ReplicatedDict[str, Any] | None) -> bool:
         """Whether beat may work again after an error. `d` is the dict that was open before the call, if any."""
         if isinstance(error, SecurityError):
             awaits_new_token = d is None and self._was_connected and callable(self._arguments.get("token"))
@@ -280,7 +280,7 @@ class Scheduler(beat.Scheduler):
         return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
 
     def _corrected(self, entry: ScheduleEntry, record: _Record, now: datetime) -> _Record:
-        """Let an entry count from now, and return its new record (rule 6)."""
+        """Replace an entry's last run, which comes from a wrong clock, with the present. Returns the new record."""
         logger.warning(
             "the last run of %r is recorded at %s, but this machine's time is %s, so a clock is or was wrong. Its "
             "schedule continues from now", entry.name, record["last_run_at"], now,
@@ -352,7 +352,8 @@ class Scheduler(beat.Scheduler):
 
 
 def _last_run(record: _Record, now: datetime) -> datetime:
-    """Return the time of an entry's last run. That may be one that was replaced, and has come since (rule 6)."""
+    """Return the time of an entry's last run. A time that was replaced for being in the future counts again
+    once it has passed, because this beat's clock may have been behind."""
     last = datetime.fromisoformat(record["last_run_at"])
     replaced = datetime.fromisoformat(record.get("replaced", record["last_run_at"]))
     return replaced if last.timestamp() < replaced.timestamp() <= now.timestamp() else last
@@ -385,7 +386,7 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
     if arguments.get("address") and all(arguments.get(name) is None for name in ("peers", "discover", "join")):
         raise ImproperlyConfigured(
             'beat_replidict has an "address", but no "peers", "discover" or "join". Each beat would be a cluster of '
-            'its own, and would send every task. To found a cluster that others join, give "peers": []'
+            'its own, and would send every task. To create a cluster that others join, give "peers": []'
         )
     return arguments, prefix, ttl
 

@@ -3,7 +3,7 @@
 A listener registers itself, and watches a key. A sender finds the listeners in its own copy, and announces the message
 on their keys. So nothing is written if nobody listens, and no message is ever stored.
 
-A message that exceeds `max_value_bytes` is sent in pieces. Each is a list: an id, the whole length, and some text.
+A message that exceeds `max_value_bytes` is sent in chunks. Each is a list: an id, the whole length, and some text.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 
 from replidict import DictFull, DiskFull, HistoryLost, Registration
 from replidict.api.for_adapters import NewValues, announce
-from replidict.contrib.celery.pieces import write_in_pieces
+from replidict.contrib.celery.chunks import write_in_chunks
 from replidict.contrib.celery.site import Dict, Site, logger
 from replidict.errors import ValueTooLarge
 
@@ -24,7 +24,7 @@ REGISTER_EVERY = 3.0
 """How often a listener tries to register itself while the dict is full, in seconds."""
 
 UNFINISHED_FOR = 60.0
-"""How long a listener waits for the next piece of a message, in seconds."""
+"""How long a listener waits for the next chunk of a message, in seconds."""
 
 
 class BroadcastListener:
@@ -76,14 +76,14 @@ class BroadcastListener:
                 return None
             message: str | None = event.value
             match event.value:
-                case [str(name), int(length), str(piece)]:
-                    message = self._join(name, length, piece)
+                case [str(name), int(length), str(chunk)]:
+                    message = self._join(name, length, chunk)
             if message is not None:
                 return message
 
-    def _join(self, name: str, length: int, piece: str) -> str | None:
-        """Add a piece to its message, and return the message if it is complete."""
-        text = self._unfinished.pop(name, ("", 0))[0] + piece
+    def _join(self, name: str, length: int, chunk: str) -> str | None:
+        """Add a chunk to its message, and return the message if it is complete."""
+        text = self._unfinished.pop(name, ("", 0))[0] + chunk
         if len(text) == length:
             return text
         self._unfinished[name] = text, time.monotonic() + UNFINISHED_FOR
@@ -112,12 +112,12 @@ def broadcast(site: Site, d: Dict, exchange: str, routing_key: str, message: str
 
 
 def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
-    """Announce a message, in as many pieces as it takes."""
+    """Announce a message, in as many chunks as it takes."""
     with suppress(ValueTooLarge):
         announce(d, key, message, wait)
         return
     name = uuid.uuid4().hex
-    write_in_pieces(message, lambda _, piece: announce(d, key, [name, len(message), piece], wait))
+    write_in_chunks(message, lambda _, chunk: announce(d, key, [name, len(message), chunk], wait))
 
 
 def is_pattern(routing_key: str) -> bool:

@@ -24,8 +24,8 @@ from typing_extensions import override
 from replidict import DictFull, DiskFull, JobCounts, ReplidictError
 from replidict.api.for_adapters import BATCH_MAX, Prefetched, Prefetcher, has_failed, has_token, prefetcher_of
 from replidict.contrib.celery.broadcasts import BroadcastListener, broadcast, is_pattern
+from replidict.contrib.celery.chunks import Payload, QueueChunks, chunks_of, may_be_split
 from replidict.contrib.celery.etas import EtaLimit, seconds_until_eta
-from replidict.contrib.celery.pieces import Payload, QueuePieces, may_be_split, pieces_of
 from replidict.contrib.celery.reply_queues import (
     evict_reply_queues,
     forget_reply_queue,
@@ -78,7 +78,7 @@ class ReplidictChannel(virtual.Channel):
         """The prefixes of the consumed queues of `rpc://`."""
         self._consumed: dict[str, tuple[str, bool]] = {}  # the name and `no_ack` of each queue, by prefix
         self._jobs: dict[str, Prefetched] = {}  # the unacknowledged messages, by delivery tag
-        self._pieces: dict[str, tuple[str, str]] = {}  # the queue and the id, for those that have pieces
+        self._chunks: dict[str, tuple[str, str]] = {}  # the queue and the id, for those that have chunks
         self._listeners: dict[str, dict[tuple[str, str], BroadcastListener]] = connection.listeners
 
     @property
@@ -136,6 +136,8 @@ class ReplidictChannel(virtual.Channel):
 
     @override
     def _purge(self, queue: str) -> int:
+        """Remove the waiting and the delayed jobs, except those that wait for an ETA. Returns how many."""
+
         def purge(d: Dict) -> int:
             d.barrier()
             prefix = self._prefix(queue)
@@ -145,7 +147,8 @@ class ReplidictChannel(virtual.Channel):
                 while jobs := d.queue(prefix).scan(state, after=after, limit=PAGE):
                     unwanted = [job for job in jobs if state == "waiting" or not _is_scheduled(job.value)]
                     removed += d.delete_many(f"{prefix}{job.number:016}" for job in unwanted)
-                    QueuePieces(self._site, d, queue).remove(filter(None, (_pieces_in(job.value) for job in unwanted)))
+                    chunk_ids = [_chunks_in(job.value) for job in unwanted]
+                    QueueChunks(self._site, d, queue).remove(filter(None, chunk_ids))
                     if len(jobs) < PAGE:
                         break
                     after = jobs[-1].number
@@ -156,7 +159,7 @@ class ReplidictChannel(virtual.Channel):
     @override
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         def delete(d: Dict) -> None:
-            QueuePieces(self._site, d, queue).destroy_queue()
+            QueueChunks(self._site, d, queue).destroy_queue()
             d.delete_many(key for key, row in d.scan(self._site.folder("routes", "bindings")) if row[2] == queue)
 
         if if_empty:
@@ -243,7 +246,7 @@ class ReplidictChannel(virtual.Channel):
             for each in wanted - listeners.keys():
                 listeners[each] = BroadcastListener(self._site, self._lasting_dict(), *each, self._wake)
 
-        self._site.call(update, patient=False)
+        self._site.call(update, wait_out_outage=False)
 
     def _stop_listening(self, queue: str) -> None:
         for listener in self._listeners.pop(queue, {}).values():
@@ -267,6 +270,7 @@ class ReplidictChannel(virtual.Channel):
             self._route(message, exchange, routing_key)
 
     def _broadcast(self, message: Payload, exchange: str, routing_key: str) -> None:
+        """Send an event, a control command or another fanout message to the current listeners."""
         is_control = exchange.endswith(".pidbox")
         wait = is_control or message["properties"].get("delivery_mode") != TRANSIENT
 
@@ -321,7 +325,7 @@ class ReplidictChannel(virtual.Channel):
             except ValueTooLarge:
                 if not may_be_split(message):
                     raise
-                QueuePieces(self._site, d, queue).put(message, put_job)
+                QueueChunks(self._site, d, queue).put(message, put_job)
 
         try:
             self._site.send_once(partial(making_room, self._site, put), message["headers"].get("id"))
@@ -332,6 +336,7 @@ class ReplidictChannel(virtual.Channel):
     # -- receiving ----------------------------------------------------------------------------------------------------
 
     def _started(self) -> Prefetcher:
+        """Return this channel's prefetcher, which is created on first use."""
         if self._prefetcher is None:
             d = self._lasting_dict()
             self._room(0)  # creates `qos`, before another thread can
@@ -367,7 +372,7 @@ class ReplidictChannel(virtual.Channel):
 
     def _call_for_jobs(self, function: Callable[[Dict], T]) -> T:
         """Call a function that asks for jobs, which creates their queue."""
-        return self._site.call(partial(making_room, self._site, function), patient=False)
+        return self._site.call(partial(making_room, self._site, function), wait_out_outage=False)
 
     def _order_queues(self) -> None:
         if self._prefetcher is not None and self._order in ("priority", "sorted"):
@@ -431,7 +436,7 @@ class ReplidictChannel(virtual.Channel):
         try:
             return None if self._prefetcher is None else self._prefetcher.take()
         except TooManyQueues:  # a request was to create its queue again
-            if not self._site.call(partial(evict_reply_queues, self._site), patient=False):
+            if not self._site.call(partial(evict_reply_queues, self._site), wait_out_outage=False):
                 raise
             return None
 
@@ -443,7 +448,7 @@ class ReplidictChannel(virtual.Channel):
             if self._eta_limit is not None and (delay := self._eta_limit.delay_of(payload, len(self._jobs))):
                 prefetcher.give_back(job, delay, count=False)
                 return None
-            if (pieces := pieces_of(payload)) is not None:
+            if (chunks := chunks_of(payload)) is not None:
                 payload = self._joined(job, queue, payload)
         except (ValueError, TypeError, LookupError) as error:
             logger.error("a job of %r is not a message of Celery, and is marked as failed: %r", job.prefix, error)
@@ -452,29 +457,29 @@ class ReplidictChannel(virtual.Channel):
         if job.attempts > 1:
             payload["properties"]["delivery_info"]["redelivered"] = True
         tag = payload["properties"]["delivery_tag"]
-        if pieces is not None:
-            self._pieces[tag] = queue, pieces
+        if chunks is not None:
+            self._chunks[tag] = queue, chunks
         if no_ack:
             prefetcher.finish(job)
-            self._remove_pieces(tag)
+            self._remove_chunks(tag)
         else:
             self._jobs[tag] = job
         return payload
 
     def _joined(self, job: Prefetched, queue: str, stub: Payload) -> Payload:
-        """Return the message that a stub stands for, or the stub if a piece is missing."""
+        """Return the message that a stub stands for, or the stub if a chunk is missing."""
         try:
-            text = QueuePieces(self._site, self._lasting_dict(), queue).read(stub)
+            text = QueueChunks(self._site, self._lasting_dict(), queue).read(stub)
         except ReplidictError:
             self._started().give_back(job, count=False)
             raise
         return stub if text is None else _parse(text)
 
-    def _remove_pieces(self, tag: str) -> None:
-        if tag in self._pieces:
-            queue, pieces = self._pieces.pop(tag)
+    def _remove_chunks(self, tag: str) -> None:
+        if tag in self._chunks:
+            queue, chunks = self._chunks.pop(tag)
             with suppress(ReplidictError):  # they expire
-                QueuePieces(self._site, self._site.open(), queue).remove([pieces])
+                QueueChunks(self._site, self._site.open(), queue).remove([chunks])
 
     @override
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
@@ -516,13 +521,14 @@ class ReplidictChannel(virtual.Channel):
         return bool(self.closed) or (delivery_tag in self._jobs and self._started().has_lost(self._jobs[delivery_tag]))
 
     def _settle(self, tag: str, end: Callable[[Prefetcher, Prefetched], None]) -> None:
+        """Acknowledge or reject a message. `end` finishes its job, or gives it back to the queue."""
         self.qos.ack(tag)
         if (job := self._jobs.pop(tag, None)) is not None:
-            is_over = end is Prefetcher.finish and tag in self._pieces and not self._started().has_lost(job)
+            is_done = end is Prefetcher.finish and tag in self._chunks and not self._started().has_lost(job)
             end(self._started(), job)
-            if is_over:
-                self._remove_pieces(tag)
-            self._pieces.pop(tag, None)
+            if is_done:
+                self._remove_chunks(tag)
+            self._chunks.pop(tag, None)
             if self.step():
                 self._wake()
 
@@ -547,10 +553,10 @@ def _is_scheduled(text: str) -> bool:
         return False
 
 
-def _pieces_in(text: str) -> str | None:
-    """Return the id of a job's pieces, if it has any. The job need not be a message."""
+def _chunks_in(text: str) -> str | None:
+    """Return the id of a job's chunks, if it has any. The job need not be a message."""
     try:
-        return pieces_of(_decode(text))
+        return chunks_of(_decode(text))
     except (ValueError, TypeError):
         return None
 

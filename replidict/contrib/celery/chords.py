@@ -52,7 +52,7 @@ class Chord:
         self._site.call(self._check)
 
     def adding(self, task_id: str, part: str | bytes) -> BlindWrite:
-        """Return the write that adds a part (rule 1)."""
+        """Return the write that stores and counts a part, unless this task has already done that."""
         key = f"{self._parts}{task_id}"
         return BlindWrite({key: None}, {key: (part, self._ttl)}, {self._count: 1})
 
@@ -82,7 +82,7 @@ class Chord:
                 with suppress(LockLost):
                     lock.release()
 
-        self._site.call(finish, patient=True)
+        self._site.call(finish, wait_out_outage=True)
 
     def _check(self, d: Dict) -> bool:
         """Renew the keys if that is due (rule 3), and return whether all parts are there. This follows a write of the

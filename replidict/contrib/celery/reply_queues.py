@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import wall_times
-from replidict.contrib.celery.pieces import QueuePieces
+from replidict.contrib.celery.chunks import QueueChunks
 from replidict.contrib.celery.site import Dict, Site, logger
 from replidict.contrib.entries import LONGEST
 from replidict.errors import TooManyQueues
@@ -60,7 +60,7 @@ def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
     undated = [other for other, deadline in others.items() if wall_times.is_unset(deadline, now)]
     expired = [other for other, deadline in others.items() if deadline < confirmed and other not in undated]
     for other in expired[:REMOVED_MAX]:
-        QueuePieces(site, d, other).destroy_queue()
+        QueueChunks(site, d, other).destroy_queue()
         deadlines.delete(other)
     with suppress(DictFull, DiskFull):  # results must stay readable
         deadlines.update(dict.fromkeys([name, *undated], now + 2 * lifetime))
@@ -93,7 +93,7 @@ def evict_reply_queues(site: Site, d: Dict) -> bool:
     del victims[min(len(deadlines) // 10 + 1, EVICTED_MAX) :]
     for name in victims:
         if unread[name] or not any(queues.queue(f"{name}/").counts()):  # a result may just have arrived
-            QueuePieces(site, d, name).destroy_queue()
+            QueueChunks(site, d, name).destroy_queue()
     if dropped := sum(unread[name] for name in victims):
         logger.warning(
             "%d unread results of rpc:// were dropped, because the token has too many queues. Use ignore_result=True "

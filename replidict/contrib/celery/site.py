@@ -1,4 +1,4 @@
-"""`Site`: the dict and the keys that a URL stands for, and what the broker and the backend do about its errors.
+"""`Site`: opens the dict of a Celery URL, names its keys, and converts its errors, for the broker and the backend.
 
 The keys under the prefix:
 
@@ -105,7 +105,7 @@ class Site:
         self._outage_until = 0.0
         self._outage_cause = ""
         self._probing_pid: int | None = None  # not a lock, which a forked child could inherit while it is held
-        self._patient: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
+        self._outage_view: tuple[Dict, Dict] | None = None  # a dict, and its view with a long timeout
 
     def folder(self, *names: str) -> str:
         """Return the prefix for a path of names, which may contain any characters."""
@@ -117,11 +117,11 @@ class Site:
         self._was_open = True
         return d
 
-    def call(self, function: Callable[[Dict], T], patient: bool | None = None) -> T:
-        """Call a function with the dict, and convert its errors. A `patient` call waits for an outage to end, and may
-        run the function again on a new connection. By default, only the calls of a running task are patient."""
-        if patient is None:
-            patient = is_in_task()
+    def call(self, function: Callable[[Dict], T], wait_out_outage: bool | None = None) -> T:
+        """Call a function with the dict, and convert its errors. With `wait_out_outage`, retry for up to
+        `OUTAGE_MAX` seconds, if necessary on a new connection. By default, only the calls of a running task do that."""
+        if wait_out_outage is None:
+            wait_out_outage = is_in_task()
         began = time.monotonic()
         has_warned = False
         is_retry = began < getattr(self._retrying, "until", 0)
@@ -129,12 +129,13 @@ class Site:
             d = None
             try:
                 d = self.open()
-                if patient:
-                    return function(self._patient_view(d))
+                if wait_out_outage:
+                    return function(self._with_long_timeout(d))
                 return function(with_timeout(d, RETRY_SHARE * self._timeout) if is_retry else d)
             except ReplidictError as error:
                 now = time.monotonic()
-                if not (patient and self.may_pass(error, d) and now < began + OUTAGE_MAX):
+                may_retry = wait_out_outage and self.is_temporary(error, d) and now < began + OUTAGE_MAX
+                if not may_retry:
                     self._note_failure(error, began)
                     raise self.convert(error) from error.__cause__
                 if not has_warned:
@@ -184,7 +185,7 @@ class Site:
         self.call(attempt)
         self._retrying.until = 0
 
-    def may_pass(self, error: ReplidictError, d: Dict | None) -> bool:
+    def is_temporary(self, error: ReplidictError, d: Dict | None) -> bool:
         """Whether it makes sense to wait, and to repeat a call. `d` is its dict, or None if opening has failed."""
         if not isinstance(self.convert(error), ClusterUnavailable):
             return False
@@ -192,10 +193,10 @@ class Site:
             return self._was_open or not isinstance(error, SecurityError | StorageError)
         return d is not self._opener.current or isinstance(error, NotCommitted | TimeoutError)
 
-    def _patient_view(self, d: Dict) -> Dict:
-        if self._patient is None or self._patient[0] is not d:
-            self._patient = d, with_timeout(d, OUTAGE_MAX)
-        return self._patient[1]
+    def _with_long_timeout(self, d: Dict) -> Dict:
+        if self._outage_view is None or self._outage_view[0] is not d:
+            self._outage_view = d, with_timeout(d, OUTAGE_MAX)
+        return self._outage_view[1]
 
     def convert(self, error: ReplidictError) -> Exception:
         """Return the error that Celery should see. It is `ClusterUnavailable` if another attempt may succeed."""

@@ -1,4 +1,4 @@
-"""Warns, once in each process, of settings that promise something that replidict doesn't do."""
+"""Warns, once in each process, of Celery settings that have no effect with replidict."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waits for the states of tasks with watches, also through an outage."""
+"""Waits for the results of tasks by watching their keys, and keeps waiting if the cluster is unavailable."""
 
 from __future__ import annotations
 
@@ -60,12 +60,13 @@ class StateWait:
             except HistoryLost:
                 self._pause(0)
             except ReplidictError as error:
-                if not self._site.may_pass(error, d):
+                if not self._site.is_temporary(error, d):
                     raise self._site.convert(error) from None
                 self._woken.clear()
                 self._pause(RETRY_AFTER)
 
     def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
+        """Yield the key, revision and value of each current state, and then of each change."""
         are_many = len(self._keys) > WATCHES_MAX
         with ExitStack() as stack:
             watches = [

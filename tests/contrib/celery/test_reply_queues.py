@@ -10,7 +10,7 @@ from celery.app.task import Context
 from kombu import Exchange, Queue
 
 from replidict import AccessDenied
-from replidict.contrib.celery import pieces, reply_queues
+from replidict.contrib.celery import chunks, reply_queues
 from replidict.fsm.access import guard
 from tests.contrib.celery.shop import TIMEOUT, app_for
 from tests.support.clusters import wait_until
@@ -120,7 +120,7 @@ def test_unread_results_make_room_too(token_url, monkeypatch, caplog):
 
 
 def test_too_many_queues_are_no_outage(token_url, monkeypatch):
-    """If there is no reply queue to evict, even a patient call raises the refusal."""
+    """If there is no reply queue to evict, even a call that waits out outages raises the refusal."""
     monkeypatch.setattr(guard, "SERIES_MAX", 0)
     monkeypatch.setattr("replidict.contrib.celery.site.is_in_task", lambda: True)
     monkeypatch.setattr("replidict.contrib.celery.site.OUTAGE_MAX", 5)
@@ -130,7 +130,7 @@ def test_too_many_queues_are_no_outage(token_url, monkeypatch):
 
 def test_a_reply_may_exceed_a_value(node, token_url, monkeypatch):
     """It lists all the tasks that its task has sent."""
-    monkeypatch.setattr(pieces, "is_in_task", lambda: True)
+    monkeypatch.setattr(chunks, "is_in_task", lambda: True)
     app = app_for(f"{token_url}&max_value_bytes=4KiB", result_backend="rpc://")
     assert finished(app, "x" * 10_000).get(TIMEOUT) == "x" * 10_000
     assert not node.scan("celery/pieces/")

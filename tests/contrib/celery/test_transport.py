@@ -348,7 +348,7 @@ def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, capl
 
 @pytest.mark.parametrize("is_in_task", [False, True])
 def test_an_unknown_outcome_does_not_double_a_task(node, url, monkeypatch, is_in_task):
-    """Neither Celery nor a patient task sends it again, and the error says that it may run."""
+    """Neither Celery nor a running task sends it again, and the error says that it may run."""
 
     def put(*args, **kwargs):
         monkeypatch.undo()

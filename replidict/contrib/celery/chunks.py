@@ -1,11 +1,13 @@
-"""Messages of a worker that exceed `max_value_bytes`, such as a chord's callback with the results of all its parts.
+"""Stores a worker's message in chunks if it exceeds `max_value_bytes`, as a chord's callback with many results may.
+
+In the dict's keys, in a stub and in the header, the chunks are called "pieces".
 
 Rules:
 
 1. A program's message is refused if it is too large, and so is a retry that has outgrown the limit. But a worker's
-   other messages have no caller who could send less, so their text is stored in pieces.
-2. The job is then a *stub*, which names the pieces. They are removed when the job is, or else when they expire.
-3. A consumer that can't read the pieces, such as release 0.7.0, gets the stub. As a task it has an unknown name, and as
+   other messages have no caller who could send less, so their text is stored in chunks.
+2. The job is then a *stub*, which names the chunks. They are removed when the job is, or else when they expire.
+3. A consumer that can't read the chunks, such as release 0.7.0, gets the stub. As a task it has an unknown name, and as
    a result of `rpc://` it is a failure. Either way, nobody waits for ever.
 """
 
@@ -28,10 +30,10 @@ Payload: TypeAlias = dict[str, Any]
 """A message as kombu's virtual transports represent it."""
 
 HEADER = "replidict_pieces"
-"""The header with the id of a message's pieces. Celery copies it to the task's retries."""
+"""The header with the id of a message's chunks. Celery copies it to the task's retries."""
 
 LIFETIME = 7 * 86_400.0
-"""For how many seconds after its ETA a message's pieces are kept."""
+"""For how many seconds after its ETA a message's chunks are kept."""
 
 UNREADABLE = "this message was stored in pieces, which have expired or need replidict 0.8.0 or later"
 
@@ -49,13 +51,13 @@ def sending_callback() -> Iterator[None]:
 
 
 def may_be_split(message: Payload) -> bool:
-    """Whether a message may exceed `max_value_bytes` (rule 1)."""
+    """Whether a message may be stored in chunks: a worker sends it, and if it is a retry, it was split before."""
     headers = message["headers"]
     return HEADER in headers if headers.get("retries") else _is_callback.get() or is_in_task()
 
 
-def write_in_pieces(text: str, write: Callable[[int, str], object]) -> None:
-    """Call `write` with the offset and the text of each piece. Pieces get smaller while it raises `ValueTooLarge`."""
+def write_in_chunks(text: str, write: Callable[[int, str], object]) -> None:
+    """Call `write` with the offset and the text of each chunk. Chunks get smaller while it raises `ValueTooLarge`."""
     start = 0
     size = len(text) // 2 + 1
     while start < len(text):
@@ -68,13 +70,13 @@ def write_in_pieces(text: str, write: Callable[[int, str], object]) -> None:
                 raise
 
 
-def pieces_of(payload: Payload) -> str | None:
-    """Return the id of a stub's pieces, or None for any other message."""
+def chunks_of(payload: Payload) -> str | None:
+    """Return the id of a stub's chunks, or None for any other message."""
     return str(payload["pieces"]) if "pieces" in payload else None
 
 
-class QueuePieces:
-    """The pieces of the messages in one queue."""
+class QueueChunks:
+    """The chunks of the messages in one queue."""
 
     def __init__(self, site: Site, d: Dict, queue: str) -> None:
         self._site = site
@@ -85,13 +87,13 @@ class QueuePieces:
         return self._d.sub(self._site.folder("pieces", self._queue, *name))
 
     def put(self, message: Payload, put_job: Callable[[str], object]) -> None:
-        """Store the pieces of a message, and call `put_job` with its stub."""
+        """Store the chunks of a message, and call `put_job` with its stub."""
         name = uuid.uuid4().hex
         folder = self._folder(name)
         text = json.dumps(message | {"headers": message["headers"] | {HEADER: name}})
         ttl = LIFETIME + min(max(seconds_until_eta(message), 0), 1000 * LIFETIME)
         try:
-            write_in_pieces(text, lambda start, piece: folder.set(str(start), piece, ttl=ttl))
+            write_in_chunks(text, lambda start, chunk: folder.set(str(start), chunk, ttl=ttl))
             put_job(json.dumps(_stub_of(message) | {"pieces": name, "length": len(text)}))
         except (NotCommitted, ValueTooLarge):
             with suppress(ReplidictError):  # they expire
@@ -99,22 +101,22 @@ class QueuePieces:
             raise
 
     def read(self, stub: Payload) -> str | None:
-        """Return the text of a stub's message, or None if a piece is missing."""
+        """Return the text of a stub's message, or None if a chunk is missing."""
         folder = self._folder(str(stub["pieces"]))
         text = ""
         while len(text) < stub["length"]:
-            if not (piece := folder.get(str(len(text)), linearizable=True)):
+            if not (chunk := folder.get(str(len(text)), linearizable=True)):
                 return None
-            text += piece
+            text += chunk
         return text
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove the pieces with these ids."""
+        """Remove the chunks with these ids."""
         for name in names:
             self._folder(name).clear()
 
     def destroy_queue(self) -> None:
-        """Remove the queue with its jobs and all their pieces."""
+        """Remove the queue with its jobs and all their chunks."""
         self._d.queue(self._site.folder("queues", self._queue)).destroy()
         if self._folder():
             self._folder().clear()

@@ -1,7 +1,7 @@
-"""Finds what an adapter's URL doesn't say as it seems to be meant.
+"""Warns of likely mistakes in an adapter's URL.
 
 Released programs may rely on how such a URL is read: if a `+` in a secret were no longer a space, an upgraded member
-would be locked out. So the reading stays, and gets a warning. No warning repeats a value, which may be a secret.
+would be locked out. So a mistake is not corrected. No warning repeats a value, which may be a secret.
 """
 
 from __future__ import annotations
@@ -49,14 +49,15 @@ def has_token(url: str) -> bool:
     return f"token={PREFIX}" in url or re.search(r"\Wtoken(_file)?=[^&]", own) is not None
 
 
-def warn_of_slips(url: str) -> None:
-    """Issue a `UserWarning` for each slip in a URL."""
-    for text in _slips(url.strip()):
+def warn_of_mistakes(url: str) -> None:
+    """Issue a `UserWarning` for each likely mistake in a URL."""
+    for text in _mistakes(url.strip()):
         # Python prints the line that a warning points at, and the caller's line may have the URL with its secret.
         warnings.warn(f"{text}. {MOVE_DATA}", UserWarning, stacklevel=1)
 
 
-def _slips(url: str) -> Iterator[str]:
+def _mistakes(url: str) -> Iterator[str]:
+    """Yield the text of a warning for each likely mistake."""
     parts = urlsplit(url)
     if "#" in url:
         yield "everything from # on is ignored in replidict's URL: if the # belongs to a path or a secret, write %23"
@@ -77,8 +78,8 @@ def _slips(url: str) -> Iterator[str]:
     for name in _EXACT:
         if re.search(rf"(^|&){name}=[^&]*\+", parts.query):
             yield f"a + in {name}= is read as a space in replidict's URL: write %2B for a plus sign, or %20 for a space"
-    for piece in (parts.path, *_without_archive_options(parts.query).split("&")):
-        for name in NAMES.intersection(_BURIED.findall(piece)):
+    for part in (parts.path, *_without_archive_options(parts.query).split("&")):
+        for name in NAMES.intersection(_BURIED.findall(part)):
             yield f"{name}= is read as a part of what precedes it in replidict's URL: write PATH?NAME=A&NAME=B"
 
 
