@@ -51,13 +51,24 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (copy_feed, "STEP_BYTES", (1, 512 << 10)),
 ]
 
+FIRST_NAMES = {
+    (install_snapshot, "CHUNK_BYTES"): "PIECE_BYTES",
+    (install_snapshot, "WINDOW_CHUNKS"): "WINDOW_PIECES",
+    (coordination, "PER_ENTRY_MAX"): "PIECE",
+}
+"""A constant's name seeds its draw. Add a constant here when you rename it, or every seed gives another run."""
+
 
 def draw(rng: random.Random, nodes: int) -> list[tuple[ModuleType, str, Any]]:
     """Draw the constants of a run. Each has its own random generator, so a new entry in `CHOICES` doesn't change the
     others."""
     seed = rng.getrandbits(64)
     most = (outcomes, "MAX_SESSIONS", (nodes + 1, nodes + 4, 1024))
-    return [(module, name, random.Random(f"{seed} {name}").choice(values)) for module, name, values in [*CHOICES, most]]
+    drawn = []
+    for module, name, values in [*CHOICES, most]:
+        own_rng = random.Random(f"{seed} {FIRST_NAMES.get((module, name), name)}")
+        drawn.append((module, name, own_rng.choice(values)))
+    return drawn
 
 
 @contextmanager
