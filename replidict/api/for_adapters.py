@@ -33,6 +33,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.access.rights import Touch
 from replidict.fsm.access.rights import outermost as outermost
 from replidict.fsm.access.rights import redacted as redacted
+from replidict.fsm.key_range import common_prefix as common_prefix
 from replidict.fsm.outcomes import Item
 from replidict.local_copy.calls import Prepared
 from replidict.local_copy.leases import do_nothing, milliseconds

@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from os.path import commonprefix
 from typing import Any, NoReturn
 
 from replidict.calls.keyspace import Keyspace
 from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.key_map import Hiding
-from replidict.fsm.key_range import ByPrefix, KeyRange, range_after
+from replidict.fsm.key_range import ByPrefix, KeyRange, common_prefix, range_after
 from replidict.fsm.outcomes import Item
 from replidict.fsm.transactions import summaries, summary
 from replidict.fsm.values.equality import canonical_key_of
@@ -448,8 +447,7 @@ def _common_prefix(keys: KeyRange) -> str:
     """Return a prefix of all keys in a range. That of a page is usually longer than the prefix of its scan."""
     if not keys.first or keys.behind is None:
         return keys.prefix
-    common = commonprefix([keys.first, keys.behind])  # noqa: RUF071 -- these are not paths
-    return max(keys.prefix, common, key=len)
+    return max(keys.prefix, common_prefix(keys.first, keys.behind), key=len)
 
 
 def is_storable(keys: KeyRange) -> bool:

@@ -43,7 +43,7 @@ from django.utils.module_loading import import_string
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.api.for_adapters import delete_later, max_bytes_of, outermost, redacted, warn_caller
+from replidict.api.for_adapters import common_prefix, delete_later, max_bytes_of, outermost, redacted, warn_caller
 from replidict.contrib.caching import drop_or_raise, replace_entries, storable
 from replidict.contrib.calls import ErrorsWithoutKeys, guarded
 from replidict.contrib.entries import (
@@ -181,7 +181,7 @@ class ReplidictCache(BaseCache):
         if self.key_func is default_key_func:
             return f"{self._prefix}{self.key_prefix}:"
         samples = [self.make_key(key, version) for version, key in enumerate("abcdefgh", 1)]
-        return self._prefix + os.path.commonprefix(samples)  # noqa: RUF071 -- these are not paths
+        return self._prefix + common_prefix(*samples)
 
     def _ttl(self, timeout: Any) -> float | None:
         """Convert Django's `timeout` to seconds. 0 means that the value expires at once, and None means that it never

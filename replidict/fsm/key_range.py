@@ -43,6 +43,16 @@ def prefix_end(prefix: str) -> str | None:
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
 
 
+def common_prefix(*texts: str) -> str:
+    """Return the longest prefix of all these texts. Python 3.15 deprecates `os.path.commonprefix`."""
+    first = min(texts)
+    last = max(texts)
+    for length, character in enumerate(first):
+        if character != last[length]:
+            return first[:length]
+    return first
+
+
 class ByPrefix(dict[str, Value]):
     """A dict keyed by prefixes, which quickly finds those that a key begins with. Add prefixes only with `add`."""
 
