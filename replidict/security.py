@@ -386,7 +386,6 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
 
 
 def _one_spelling(host: str) -> str:
-    """Return a host name or IP address in normalized form."""
     ip = _ip(host)
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         return f"::ffff:{ip.ipv4_mapped}"  # as Python 3.13 writes it; earlier releases use hexadecimal

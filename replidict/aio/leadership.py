@@ -140,7 +140,6 @@ class Leadership(Unpicklable):
                 await self._driver.run(release, held, self._core.timeout)
 
     async def _do(self, held: Held) -> None:
-        """Await the program's function. This is the body of the work's task."""
         try:
             result = self._work(held)
             if not isawaitable(result):

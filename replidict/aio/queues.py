@@ -121,7 +121,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
             self._reader = entry_reader(d._core, prefix, after, self._waiter.wake)
         else:
             self._reader = _Placeholder(d._core, prefix, after, self._waiter.wake)
-        self._is_new = after is None  # True only until the event loop next runs, if the start needs a wait
+        self._is_new = after is None
         self._is_entered = False
         if isinstance(self._reader, RemoteEntryReader | _Placeholder):
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)

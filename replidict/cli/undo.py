@@ -299,7 +299,6 @@ def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
 
 
 def _list(differences: list[Deviation]) -> None:
-    """Print the first keys that a revert would add, change and delete."""
     kinds: dict[str, list[Deviation]] = {"add": [], "change": [], "delete": []}
     for each in differences:
         if each.now is None:

@@ -73,7 +73,7 @@ def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
     children: dict[int, list[Process]] = {}  # by the id of their parent
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # it may have ended
-            # After the name come the state, the parent, the group and the session. Field 17 counts the threads.
+            # After the name come the state, the parent, the group and the session. `fields[17]` counts the threads.
             fields = file.read().rpartition(b")")[2].split()
             is_alive = fields[0] != b"Z" or int(fields[17]) > 1  # a zombie's other threads may still be running
             if pid not in spared:

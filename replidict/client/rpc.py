@@ -280,7 +280,6 @@ class Client:
             self._socket.close()
 
     def _send(self, kind: Callable[..., Any], /, *args: object, **kwargs: object) -> msg.Request:
-        """Create a request of this type, send it, and return it."""
         if self._closed is not None:
             errors.raise_copy(self._closed)
         self._ids += 1

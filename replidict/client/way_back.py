@@ -7,7 +7,7 @@ Rules:
    avoids (see `node_search`).
 2. A probe is a separate connection, which looks like that of a process without a copy. So the node checks the cluster,
    the credentials and its capacity. The node passes if it has a leader, is current, and answers promptly for
-   `PROBE_SECONDS` seconds.
+   `PROBE_SECONDS`.
 3. The process leaves its node only once a second connection to that host is open, so that its calls hardly wait. Its
    copy must also have reached the index at which the node passed, because the node's history may begin there.
 """

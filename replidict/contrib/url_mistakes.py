@@ -57,7 +57,6 @@ def warn_of_mistakes(url: str) -> None:
 
 
 def _mistakes(url: str) -> Iterator[str]:
-    """Yield the text of a warning for each likely mistake."""
     parts = urlsplit(url)
     if "#" in url:
         yield "everything from # on is ignored in replidict's URL: if the # belongs to a path or a secret, write %23"

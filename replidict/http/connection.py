@@ -27,7 +27,7 @@ from replidict.runtime.threads import clock
 #
 # Rules:
 #
-# 1. The headers and the query are limited in size. h11 itself only limits a head that arrives in several chunks.
+# 1. The headers and the query are limited in size. h11 itself only limits a head that takes several reads.
 # 2. A request with both Content-Length and Transfer-Encoding is refused. If a proxy relied on one of these headers and
 #    this server on the other, they could disagree about where the request ends, and an attacker could hide a second
 #    request in it. This is known as request smuggling (RFC 9112, 6.1 and 6.3).

@@ -135,7 +135,6 @@ class CopyThread(OwnThread):
         self._abandoned = True
 
     def _run_node(self) -> None:
-        """The thread's main function: run the node until it is closed or fails, and then clean up."""
         self.sample = sampler()
         on_long_work.set(self._copy.keep_alive)
         fork_guard = using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext()
@@ -193,7 +192,6 @@ class CopyThread(OwnThread):
             waker.sleeping = True
             pause_for_fork()
             due = copy.idle_until()
-            # Sleep until the next timer, but for at most `LONGEST_PAUSE`. An overdue timer gives a timeout of 0.
             poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
             if self._abandoned:
                 break
@@ -232,6 +230,5 @@ class CopyThread(OwnThread):
 
 
 def _internal_error(error: BaseException) -> StorageError:
-    """Return the error that calls raise after an unexpected exception has stopped the node."""
     text = f"this node has stopped because of an internal error: {type(error).__name__}: {error}"
     return StorageError(text.removesuffix(": "))  # the exception may have no message

@@ -798,7 +798,6 @@ class Proposals:
         return others
 
     def _disk_full_message(self) -> str:
-        """Return the message of `DiskFull`."""
         if self._consensus.forwarding.alone:
             problem = "the disk of this node is full"
         else:

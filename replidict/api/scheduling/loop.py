@@ -8,7 +8,7 @@ Rules:
    puts the latest time, not the one at which the outage began.
 3. Timers don't notice that the wall clock was set, or that the machine was suspended. So no sleep is longer than `NAP`.
 4. The planner keeps no state until the record was read linearizably. A stale copy may still have this process's
-   definition although a deploy has replaced it, and the times since then would decision like missed ones.
+   definition although a deploy has replaced it, and the times since then would look like missed ones.
 """
 
 from __future__ import annotations

@@ -166,7 +166,6 @@ def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: b
 
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
-    """Compare two sequences or sets."""
     kinds = list(map(type, value))
     others = list(map(type, back))
     found = []

@@ -172,7 +172,6 @@ def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
 
 
 def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
-    """Return the error for a file in which no row has the name of the key's column."""
     rows = [row for reading in readings for row in reading if row.text.strip(f"{SEPARATORS} \r\n") and row.filled]
     if not rows:
         return InvalidFile("it is empty")

@@ -336,7 +336,6 @@ class ReplidictChannel(virtual.Channel):
     # -- receiving ----------------------------------------------------------------------------------------------------
 
     def _started(self) -> Prefetcher:
-        """Return this channel's prefetcher, which is created on first use."""
         if self._prefetcher is None:
             d = self._lasting_dict()
             self._room(0)  # creates `qos`, before another thread can
