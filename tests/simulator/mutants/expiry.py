@@ -21,7 +21,7 @@ def downtime_counts() -> Replacements:
 @mutant("never early", scenario=scenarios.disks_move_to_machines_that_have_run_longer)
 def downtime_counts_under_one_boot_id() -> Replacements:
     """A node compares the clock of one machine with that of another."""
-    yield LastRun, "_counts", lambda self, last: last.written_at <= self._clock()
+    yield LastRun, "_is_from_this_boot", lambda self, last: last.written_at <= self._clock()
 
 
 @mutant("never early", scenario=scenarios.a_node_that_counted_an_outage_takes_over)
