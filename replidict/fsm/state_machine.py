@@ -98,8 +98,8 @@ class StateMachine(KeyMap):
         return None if limit is None else limit.bytes
 
     def is_fully_labelled(self) -> bool:
-        """Whether every value of a custom codec has a label (see `custom_codec`). That is so if the dict was still
-        empty when it reached the feature level that introduced labels."""
+        """Whether every value without a label is the built-in codec's (see `custom_codec`). That is so if the dict had
+        no keys and no sessions when it reached the feature level that introduced labels."""
         return self._fully_labelled
 
     # -- changing ---------------------------------------------------------------------------------------------------
@@ -689,7 +689,6 @@ class StateMachine(KeyMap):
         return equal(left, right)
 
     def _remove_if(self, op: cmd.Remove) -> cmd.Result:
-        """Apply `Remove`."""
         key = canonical_key(op.key)
         present = self.items.get(key)
         if present is None:
@@ -702,7 +701,6 @@ class StateMachine(KeyMap):
         return True
 
     def _take(self, op: cmd.Take) -> cmd.Result:
-        """Apply `Take`."""
         if not self.items:
             return None
         key = next(reversed(self.items)) if op.key is None else canonical_key(op.key)

@@ -74,7 +74,7 @@ class Roster:
     # -- keeping the roster -------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Store the ids of the connected founders that no configuration has. A leader also adds them to the roster."""
+        """Store the connected founders' ids if no configuration has them. A leader also adds them to the roster."""
         state = self._state
         if not state.term or not state.peers:
             return

@@ -4,8 +4,8 @@ Some log entries take seconds to apply or to store, such as a `clear` of million
 readers must see them as one change. So every loop whose length depends on the size of the dict or of a command is
 `paced`: between two batches, it calls the function that its thread has set with `on_long_work`.
 
-That function has no effect on the work, so the state machine stays deterministic. A thread that hangs
-calls nothing, so a leader with a dead disk is still replaced.
+That function has no effect on the work, so the state machine stays deterministic. A thread that hangs calls nothing, so
+a leader with a dead disk is still replaced.
 """
 
 from __future__ import annotations

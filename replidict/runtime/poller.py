@@ -1,4 +1,4 @@
-"""Pollers that build on PySyncObj's, and that work and stay fast with hundreds of idle sockets."""
+"""Pollers that build on PySyncObj's, and stay fast with hundreds of idle sockets."""
 
 from __future__ import annotations
 

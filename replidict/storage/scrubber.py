@@ -389,9 +389,7 @@ class Shrinker:
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
         self._deleting = False  # whether the last step deleted leftover rows
-        self._needs_checkpoint = (
-            False  # whether the file will get shorter at the next checkpoint, because pages were removed
-        )
+        self._needs_checkpoint = False  # whether pages were removed, so that a checkpoint will shorten the file
 
     def next_deadline(self) -> float:
         """Return the time at which the next step is due, on the node's clock."""

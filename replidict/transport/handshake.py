@@ -298,7 +298,7 @@ class WireSession:
         self.token_id: str | None = None
         """The id of the token with which a client has authenticated. None for all other peers."""
         self.old_secret = False
-        """Whether the caller has authenticated with one of this side's older secrets."""
+        """Whether the caller has authenticated with one of this side's other secrets, not with its first."""
         self.names_token = False
         """Set while the peer's `Hello` names a token. The owner must then call `answer_token`, or refuse it."""
         self.unwelcome: str | None = None

@@ -49,8 +49,8 @@ _BUILT_IN: Final = [_label(number, DEFAULT_CODEC.encode(probe)) for number, prob
 
 
 def labelled(codec: Codec, is_fully_labelled: Callable[[], bool]) -> Codec:
-    """Return the codec through which a dict uses `codec`. `is_fully_labelled` returns whether all values of custom
-    codecs in the dict have labels."""
+    """Return the codec through which a dict uses `codec`. `is_fully_labelled` returns whether every value without
+    a label is the built-in codec's."""
     return codec if isinstance(codec, FaithfulCodec | LabelledCodec) else LabelledCodec(codec, is_fully_labelled)
 
 

@@ -24,7 +24,7 @@ class RelayedCodec(Relay):
     def __init__(self) -> None:
         super().__init__()
         self.is_fully_labelled: Callable[[], bool] = bool
-        """Returns whether all values in the dict have a codec's label (see `custom_codec`)."""
+        """Returns whether every value without a label is the built-in codec's (see `custom_codec`)."""
 
     def encode(self, value: Any, /) -> bytes:
         """Return the labelled bytes of the programs' codec."""

@@ -304,7 +304,7 @@ class TokenFeed(EffectFeed):
 
     @override
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
-        """Check a command, and encode it anew, so that no bytes from an untrusted process reach the log as they are."""
+        """Check a command, and encode it anew, so that the log gets only the fields that were checked."""
         if len(self._sent) + len(self._outcomes) >= BATCHES_MAX:
             raise self._too_much("a process sends writes without waiting for the answers")
         name: tuple[int, int] | bytes

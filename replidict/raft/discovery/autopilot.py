@@ -55,8 +55,8 @@ CHANGES_MAX = 20
 """How many automatic changes the configuration lists."""
 
 CALL_AGAIN = 1.0
-"""The leader verifies a joining node by connecting to its address. A failed attempt is repeated after this many
-seconds."""
+"""The leader verifies a node that wants to replace a member by connecting to its address. A failed attempt is repeated
+this many seconds after its start."""
 
 CALL_VALID = 5.0
 """For how many seconds after its start a successful attempt is valid."""

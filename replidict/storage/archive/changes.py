@@ -43,7 +43,7 @@ class KeyHistory:
         """Messages that say where changes may be missing."""
 
     def is_fully_labelled(self) -> bool:
-        """Whether every value of a custom codec has a label."""
+        """Whether every value without a label is the built-in codec's."""
         return self._replay is not None and self._replay.is_fully_labelled()
 
     def read(self, source: Contents, progress: Progress = no_progress) -> None:
