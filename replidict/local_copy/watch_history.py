@@ -282,7 +282,7 @@ def _rank(place: Hashable) -> Rank:
     return False, place if is_storable else ()
 
 
-class _Batch(msgspec.Struct, gc=False):
+class _KeptBatch(msgspec.Struct, gc=False):
     """Changes that were applied together, and their size in memory."""
 
     changes: Sequence[KeyChange]
@@ -308,7 +308,7 @@ class History:
         self._most_entries = most_entries
         self.most_bytes = most_bytes
         """If this is lowered, the next change drops what no longer fits."""
-        self._batches: dict[int, _Batch] = {}  # by number
+        self._batches: dict[int, _KeptBatch] = {}  # by number
         self._first = 0  # the number of the oldest batch
         self.end = 0  # the number of the next batch to add
         self._entries = 0
@@ -417,7 +417,7 @@ class History:
             self._bytes += size
             if self._entries > self._most_entries or self._bytes > self.most_bytes:
                 self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
-            self._batches[number] = _Batch(changes, size)
+            self._batches[number] = _KeptBatch(changes, size)
             self.end += 1
         if self.waiters.opened:
             self.waiters.settle()
