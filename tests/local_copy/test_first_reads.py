@@ -39,6 +39,7 @@ def patience(monkeypatch):
 
 @contextmanager
 def member(root, addresses, number, kind="own"):
+    """Open node `number`, and yield its own dict or one of this `kind` that uses the node."""
     with open_member(root, addresses, number, options=QUICK, timeout=60) as node:
         if kind == "own":
             yield node
@@ -57,15 +58,15 @@ def stopped(tmp_path):
         return [node.status().address for node in nodes]
 
 
-def fallbacks(caplog):
-    """Count the warnings. Closing a dict has written its log."""
+def count_fallback_warnings(caplog):
+    """Count the warnings that a read used an unconfirmed copy. Close the dict first, which flushes its log."""
     return sum("wait_ready" in message for message in caplog.messages)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.usefixtures("patience")
 def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
-    """So the usual start of a program loses nothing, on a new node or after a restart."""
+    """The first read on a new or restarted node waits until the node has caught up, and logs no warning."""
     addresses = free_addresses(3)
     with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1):
         first["users"] = ["ann"]
@@ -74,12 +75,12 @@ def test_a_first_read_sees_what_the_node_has_missed(tmp_path, kind, caplog):
         first["users"] = ["ann", "bob"]
         with member(tmp_path, addresses, 2, kind) as d:
             assert d["users"] == ["ann", "bob"]
-    assert not fallbacks(caplog)
+    assert not count_fallback_warnings(caplog)
 
 
 @pytest.mark.usefixtures("patience")
 def test_aio_open_waits_for_the_first_read(tmp_path):
-    """A plain read would otherwise block the event loop."""
+    """`aio.open` returns only when the copy is readable. Otherwise the first plain read would block the event loop."""
     addresses = free_addresses(3)
 
     async def read():
@@ -93,28 +94,32 @@ def test_aio_open_waits_for_the_first_read(tmp_path):
 
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-none"])
 def test_without_a_leader_the_wait_ends(tmp_path, stopped, kind, caplog, monkeypatch):
-    """The read has no timeout to speak of. One warning says what to do."""
+    """If no leader appears within six election timeouts, the first read uses the local copy, however long its own
+    timeout is. One warning is logged.
+    """
     monkeypatch.setattr(dict_copy, "LEADER_WAIT", 0.0)
     began = clock()
     with member(tmp_path, stopped, 0, kind) as d:
         assert d.get("a", timeout=3600) == d["a"] == 1
         assert clock() >= began + 6 * QUICK.election_timeout
-    assert fallbacks(caplog) == 1
+    assert count_fallback_warnings(caplog) == 1
 
 
 def test_a_slow_start_does_not_use_up_the_wait(tmp_path, stopped, monkeypatch):
-    """The node of an attached process may load its data for longer than that, and only then look for a leader."""
+    """An attached process begins its wait for a leader only when its node responds. So a node that is slow to start
+    does not use up that wait.
+    """
     monkeypatch.setattr(dict_copy, "LEADER_WAIT", 0.0)
     options = Options(heartbeat=0.01, election_timeout=0.05)
-    seconds = 6 * options.election_timeout
+    leader_wait = 6 * options.election_timeout
     with member(tmp_path, stopped, 0) as node:
         attach = opener_for(node, tmp_path / "n0", "attached", options=options, timeout=60)
         with attach() as d:
             with standing_still(node):
-                over = clock() + seconds
-                wait_until(lambda: clock() > over, "the wait would be over")
+                original_deadline = clock() + leader_wait
+                wait_until(lambda: clock() > original_deadline, "the wait would be over")
             assert d["a"] == 1
-            assert clock() >= over + seconds
+            assert clock() >= original_deadline + leader_wait
 
 
 READS = {
@@ -128,7 +133,9 @@ READS = {
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.usefixtures("patience")
 def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog):
-    """Nothing that worked without a majority fails now."""
+    """If a plain read times out while it waits for a leader, it returns what the unconfirmed copy has, and logs one
+    warning. `wait_ready`, `repr` and `status` don't end the wait.
+    """
     with member(tmp_path, free_addresses(3), 0, kind) as d:
         assert not d.wait_ready(0)
         wait_until(lambda: copy_of(d).is_unconfirmed, "only the confirmation is missing")
@@ -136,13 +143,15 @@ def test_a_reader_whose_timeout_ends_uses_the_copy(tmp_path, kind, read, caplog)
         assert copy_of(d).is_unconfirmed
         set_timeout(d, 0.01)
         assert READS[read](d) is False
-    assert fallbacks(caplog) == 1
+    assert count_fallback_warnings(caplog) == 1
 
 
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part"])
 @pytest.mark.usefixtures("patience")
 def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopped, kind):
-    """An asyncio watch waits in `next`, not when it is opened."""
+    """If an asyncio watch with `snapshot=True` times out in `next` while it waits for a leader, it returns a snapshot
+    of the unconfirmed copy.
+    """
 
     async def first_change(d):
         async with d.aio.watch(prefix="a", snapshot=True) as watch:
@@ -157,18 +166,22 @@ def test_a_watch_whose_timeout_ends_takes_a_snapshot_of_the_copy(tmp_path, stopp
 
 @pytest.mark.usefixtures("patience")
 def test_a_linearizable_read_does_not_fall_back(tmp_path, caplog):
-    """It fails for want of a majority, and leaves the plain reads their wait."""
+    """Without a majority, a linearizable read raises `ReadTimeout`. The copy stays unconfirmed, so plain reads still
+    wait for a leader.
+    """
     with member(tmp_path, free_addresses(3), 0) as d:
         for read in (d.get, d.get_many, d.versioned):
             with pytest.raises(ReadTimeout, match="majority"):
                 read(("a",), linearizable=True, timeout=0.01)
         assert copy_of(d).is_unconfirmed
-    assert not fallbacks(caplog)
+    assert not count_fallback_warnings(caplog)
 
 
 @pytest.mark.usefixtures("patience")
 def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
-    """Their short timeouts would end the wait of the program's first read."""
+    """Neither a Prometheus scrape nor a write that times out ends the wait for a leader. The copy stays unconfirmed, so
+    the program's first read still waits.
+    """
     with open_member(tmp_path, free_addresses(3), 0, options=QUICK, timeout=3600) as d:
         assert list(Collector(d).collect())
         for write in (d.queue("jobs/").put, d.queue("jobs/").cancel, d.stream("log/").append):
@@ -179,7 +192,9 @@ def test_a_scrape_or_a_write_does_not_fall_back(tmp_path):
 
 @pytest.mark.usefixtures("patience")
 def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
-    """The dict's timeout is much longer."""
+    """Without a leader, a transaction's first read waits for the transaction's timeout, not the dict's longer one. It
+    then reads the local copy, but can't commit.
+    """
     with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, d.transaction(timeout=0.01) as t:
         assert t["a"] == 1
     with open_member(tmp_path, stopped, 0, options=QUICK, timeout=3600) as d, pytest.raises(NotCommitted):
@@ -188,7 +203,7 @@ def test_a_transaction_waits_for_its_own_timeout(tmp_path, stopped):
 
 @pytest.mark.parametrize("kind", ["own", "connected-none"])
 def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
-    """A plain one doesn't."""
+    """Without a majority, a plain `snapshot` returns the local data, but a linearizable one raises `ReadTimeout`."""
     with in_an_outage(tmp_path, kind, 60) as d:
         assert d.snapshot() == {"a": 1, "b": [2]}
         with pytest.raises(ReadTimeout):
@@ -199,9 +214,12 @@ def test_a_linearizable_snapshot_needs_a_majority(tmp_path, kind):
 
 @pytest.mark.usefixtures("patience")
 def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
-    """It has a leader, so it knows that its empty copy is wrong."""
+    """A new node that has a leader, but none of the cluster's data yet, raises `ReadTimeout` instead of answering from
+    its empty copy.
+    """
     addresses = free_addresses(3)
     apply = Engine.apply
+    # Node 2 never applies an entry.
     monkeypatch.setattr(Engine, "apply", lambda engine: engine.address == addresses[2] or apply(engine))
     with member(tmp_path, addresses, 0) as first, member(tmp_path, addresses, 1) as second:
         first["a"] = 1
@@ -214,7 +232,9 @@ def test_a_node_that_is_getting_its_first_data_raises(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("patience")
 def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
-    """A finalizer may read there. The other readers still wait."""
+    """A read in the node's own thread, such as one by a finalizer, uses the unconfirmed copy at once. Readers in other
+    threads still have to wait.
+    """
     with member(tmp_path, stopped, 0) as d:
         node = copy_of(d)
         assert node.call_and_wait(lambda: (d["a"], d.get("a", timeout=9), list(d))) == (1, 1, ["a"])
@@ -223,7 +243,7 @@ def test_the_nodes_own_thread_does_not_wait(tmp_path, stopped):
 
 @pytest.mark.usefixtures("patience")
 def test_a_paused_node_can_be_read():
-    """Even if it was restarted without a majority."""
+    """In a test cluster, a read on a paused node doesn't wait, even if the node was restarted without a majority."""
     with Cluster() as nodes:
         nodes[0]["a"] = 1
         nodes[0].barrier()
@@ -236,17 +256,21 @@ def test_a_paused_node_can_be_read():
 
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_a_majority_of_founders_does_not_fall_back(tmp_path, kind, caplog, monkeypatch):
-    """They wait for the absent founder for as long as a reader waits for a leader, and elect one only then."""
+    """When two of three initial members start, they wait for the third before they elect a leader. The first read waits
+    for that election too, and logs no warning about an unconfirmed copy.
+    """
     monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", dict_copy.LEADER_WAIT + 0.5)
     addresses = free_addresses(3)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1, kind) as d:
         assert "a" not in d
-    assert fallbacks(caplog) == 0
+    assert count_fallback_warnings(caplog) == 0
 
 
 @pytest.mark.usefixtures("patience")
 def test_a_scrape_does_not_end_the_longer_wait_of_founders(tmp_path, monkeypatch):
-    """The usual wait is over, but they are still waiting for the absent founder."""
+    """While two of three initial members still wait for the third, a Prometheus scrape leaves the copy unconfirmed,
+    even though the usual wait for a leader is over.
+    """
     monkeypatch.setattr("replidict.node.founder_check.FIRST_WAIT", 3600.0)
     addresses = free_addresses(3)
     with member(tmp_path, addresses, 0), member(tmp_path, addresses, 1) as d:

@@ -34,6 +34,7 @@ READS: dict[str, Callable[[StateMachine], Any]] = {
 
 
 def _transact(added: list[str], removed: list[str]) -> Callable[[StateMachine], object]:
+    """Return a function that removes and adds these keys in one transaction."""
     writes = [*(cmd.Delete(encode_key(key)) for key in removed), *(put(key, 1) for key in added)]
     return lambda machine: do(machine, cmd.Transact([], writes))
 
@@ -76,12 +77,13 @@ def test_a_read_shows_one_moment(read: Any, change: Any) -> None:
             break
         assert found[-1] in (before, after)
         assert read(machine) == after
+    # The earliest change came before the read, and the last run had none.
     assert (found[0], found[-1]) == (after, before)
 
 
 @pytest.mark.parametrize("name", ["count", "page"])
 def test_a_read_sees_all_expired_keys_or_none(name: str) -> None:
-    """That holds at every line while they are being hidden, and shown again."""
+    """At every line of the code that hides expired keys and shows them again, a read sees all of them or none."""
     read = READS[name]
 
     def hide_and_show() -> None:
@@ -103,7 +105,7 @@ def test_a_read_sees_all_expired_keys_or_none(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in READS if name != "all keys"])
 def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Although another key is added during each access to the index or the map, nothing is listed twice or copied."""
+    """A read does not start over or copy the state, although an unrelated key is added during each of its accesses."""
     machine = _machine()
     expected = READS[name](machine)
     numbers = itertools.count()
@@ -120,4 +122,5 @@ def test_other_writes_do_not_make_a_read_start_over(name: str, monkeypatch: pyte
     monkeypatch.setattr(StateMachine, "find", disturbed(StateMachine.find))
     monkeypatch.setattr(StateMachine, "copy", mock.Mock(side_effect=AssertionError("it was copied")))
     assert READS[name](machine) == expected
+    # The index was read at most once, and at least one key was added.
     assert index_read.call_count <= 1 <= next(numbers)

@@ -186,7 +186,9 @@ def p() -> Process:
 
 
 def test_writes_are_applied_in_order_and_answered_only_then(p: Process) -> None:
-    """Writes that wait together share a batch. One that is submitted with `first` goes ahead of the others."""
+    """Writes that are queued together share a batch, and are answered only when it is committed. A write that is
+    submitted with `first=True` goes ahead of the others.
+    """
     writes = [p.count(), p.count(), p.count(first=True)]
     assert (p.proposals.queued, p.proposals.busy, p.proposals.awaits_batch) == (3, True, False)
     (command,) = p.step()
@@ -198,7 +200,7 @@ def test_writes_are_applied_in_order_and_answered_only_then(p: Process) -> None:
 
 
 def test_a_write_wakes_the_node_unless_it_is_for_later(p: Process) -> None:
-    """Then `flush` does."""
+    """Submitting a write wakes the node. With `later=True`, the node is not woken until `flush` is called."""
     p.wake.reset_mock()
     p.proposals.submit(Write(increment("counter"), 10, Mock()), later=True)
     assert (p.wake.call_count, p.proposals.waiting) == (0, False)
@@ -209,7 +211,7 @@ def test_a_write_wakes_the_node_unless_it_is_for_later(p: Process) -> None:
 
 
 def test_the_batches_in_flight_are_limited(p: Process) -> None:
-    """The other writes stay in the process, where they can be taken back, and follow as the answers arrive."""
+    """At most `WINDOW` batches are in flight. Further writes stay queued, and are sent as the answers arrive."""
     writes = [p.count(SMALL_BYTES) for _ in range(WINDOW + 2)]
     commands = p.step()
     assert (len(commands), p.proposals.queued) == (WINDOW, 2)
@@ -219,7 +221,7 @@ def test_the_batches_in_flight_are_limited(p: Process) -> None:
 
 
 def test_a_write_waits_for_a_leader(p: Process) -> None:
-    """Until there is one, the write can be taken back."""
+    """While there is no leader, writes stay queued and can be recalled. The rest are sent once there is a leader."""
     p.leader.connection = None
     kept = p.count()
     recalled = p.count()
@@ -232,25 +234,29 @@ def test_a_write_waits_for_a_leader(p: Process) -> None:
 
 @pytest.mark.parametrize("applied", [0, 1, 2])
 def test_batches_are_sent_again_to_a_new_leader(p: Process, applied: int) -> None:
-    """They are applied once, however many of them the old leader has got into the log."""
+    """Batches in flight are resent to a new leader. Each is applied once, even if the old leader had
+    appended it too.
+    """
     writes, commands = p.send_batches(2)
     assert p.step() == []
     p.leader.connection = 2
     later = p.count(SMALL_BYTES)
-    again = p.step()
-    assert again[:2] == commands
-    p.commit(*commands[:applied], *again)
+    resent = p.step()
+    assert resent[:2] == commands
+    p.commit(*commands[:applied], *resent)
     p.settle()
     assert (outcomes(*writes, later), p.content) == ([1, 2, 3], {"counter": 3})
 
 
 @pytest.mark.parametrize("size", [0, 20 * SLOWEST_LINE])
 def test_a_batch_without_an_answer_is_sent_again_in_the_end(p: Process, size: int) -> None:
-    """A large one gets more time, because it may still be on its way."""
+    """An unanswered batch is resent once its retry timeout has passed. That timeout is longer for a large batch, which
+    may still be in transit.
+    """
     p.submit(put("k", bytes(size)), size)
     commands = p.step()
-    patience = RETRY_AFTER * OPTIONS.election_timeout + size / SLOWEST_LINE
-    p.now += patience - 1
+    retry_timeout = RETRY_AFTER * OPTIONS.election_timeout + size / SLOWEST_LINE
+    p.now += retry_timeout - 1
     assert p.step() == []
     p.now += 2
     assert p.step() == commands
@@ -258,7 +264,7 @@ def test_a_batch_without_an_answer_is_sent_again_in_the_end(p: Process, size: in
 
 
 def test_a_batch_that_follows_a_lost_one_is_sent_again(p: Process) -> None:
-    """The state machine has refused it, so it is not applied out of order."""
+    """A batch that reaches the log before its predecessor is refused, and resent, so that writes stay in order."""
     writes, (first, second) = p.send_batches(2)
     p.commit(second)
     assert outcomes(*writes) == ["waiting", "waiting"]
@@ -269,7 +275,9 @@ def test_a_batch_that_follows_a_lost_one_is_sent_again(p: Process) -> None:
 
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_no_batch_overtakes_one_that_could_not_be_sent(p: Process, is_resent: bool) -> None:
-    """The send queue has no room for the first batch, but would take the smaller ones behind it."""
+    """If the send queue has no room for a large batch, the smaller batches behind it wait too, although
+    they would fit.
+    """
     p.submit(put("large", bytes(1000)), SMALL_BYTES)
     writes = [p.count(SMALL_BYTES)]
     if is_resent:
@@ -284,7 +292,9 @@ def test_no_batch_overtakes_one_that_could_not_be_sent(p: Process, is_resent: bo
 
 
 def test_results_that_a_snapshot_has_skipped_are_fetched_again(p: Process) -> None:
-    """No batch acknowledges a result that has not arrived, so the session still has them all."""
+    """If the process's batches were applied through a snapshot, it fetches their results from the session. Each caller
+    gets its result, and no write is applied twice.
+    """
     writes, commands = p.send_batches(3)
     p.install_snapshot(*commands)
     p.settle()
@@ -292,7 +302,9 @@ def test_results_that_a_snapshot_has_skipped_are_fetched_again(p: Process) -> No
 
 
 def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> None:
-    """The caller gets the result of that operation. If the write is queued again, the operation is not doubled."""
+    """An operation passed as `before` is applied just before its write, and the caller gets that operation's result. If
+    the write is queued again in a new session, the operation is still applied only once.
+    """
     write = p.count(before=increment("counter"))
     commands = p.step()
     p.end_session()
@@ -302,7 +314,9 @@ def test_an_operation_before_a_write_is_applied_right_before_it(p: Process) -> N
 
 
 def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
-    """The leader then updates the cluster's clock first, so that a ttl doesn't count from an earlier time."""
+    """A batch that contains a write with a TTL is sent as a `TimedBatch`. The leader then updates the cluster's clock
+    first, so that the TTL doesn't count from an earlier time.
+    """
     p.count()
     (plain,) = p.step()
     p.submit(cmd.Expiring(put("k", 1), 1000, None))
@@ -315,7 +329,9 @@ def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
 
 
 def test_the_outcomes_of_other_processes_are_ignored() -> None:
-    """Neither their sessions nor their results are taken for this process's, although the sequence is the same."""
+    """A process does not mistake another process's session or results for its own, even if the batch
+    number is equal.
+    """
     p = Process()
     write = p.count()
     (request,) = p.step()
@@ -331,7 +347,7 @@ def test_the_outcomes_of_other_processes_are_ignored() -> None:
 
 
 def test_a_second_session_is_closed_at_once() -> None:
-    """The request for a session was sent again, and both copies are in the log."""
+    """If the request for a session was resent and both copies are committed, the process closes the second session."""
     p = Process()
     write = p.count()
     (request,) = p.step()
@@ -347,7 +363,9 @@ def test_a_second_session_is_closed_at_once() -> None:
 
 @pytest.mark.parametrize("had_snapshot", [False, True])
 def test_writes_go_on_in_a_new_session(p: Process, had_snapshot: bool) -> None:
-    """The process has seen every entry since it sent them, so they were not applied. They keep their order."""
+    """If the session ends before the writes in flight are applied, they are resent in a new session, in their original
+    order. A snapshot that was installed before they were sent does not prevent that.
+    """
     if had_snapshot:
         p.install_snapshot()
     writes = [p.count(), p.count()]
@@ -362,7 +380,9 @@ def test_writes_go_on_in_a_new_session(p: Process, had_snapshot: bool) -> None:
 
 
 def test_the_outcome_is_unknown_if_the_session_ends_behind_a_snapshot(p: Process) -> None:
-    """The snapshot may include the write, so it is not repeated in a new session. Later writes are."""
+    """If a snapshot is installed while a write is in flight and then the session ends, the write raises
+    `OutcomeUnknown`: the snapshot may include it. Later writes are applied in a new session.
+    """
     (skipped,), commands = p.send_batches(1)
     p.install_snapshot(*commands)
     later = p.count()
@@ -372,7 +392,7 @@ def test_the_outcome_is_unknown_if_the_session_ends_behind_a_snapshot(p: Process
 
 
 def test_the_outcome_is_unknown_if_the_result_was_discarded(p: Process) -> None:
-    """The batch was applied, so it is neither sent again nor reported as not applied."""
+    """If a batch was applied but its results were discarded, its write raises `OutcomeUnknown` and is not resent."""
     (write,), (command,) = p.send_batches(1)
     sent = batch_in(command)
     p.proposals.on_outcome(BatchApplied(sent.session, sent.sequence, Refusal.FORGOTTEN))
@@ -382,7 +402,9 @@ def test_the_outcome_is_unknown_if_the_result_was_discarded(p: Process) -> None:
 
 @pytest.mark.parametrize(("size", "is_kept"), [(LARGE_RESULT // 2, True), (LARGE_RESULT + 1, False)])
 def test_the_nodes_do_not_keep_a_large_result(p: Process, size: int, is_kept: bool) -> None:
-    """An empty batch acknowledges it if no write follows."""
+    """The process acknowledges a large result with an empty batch, so that the nodes can drop it from the session. A
+    small result is kept until the next write.
+    """
     p.submit(put("k", bytes(size)))
     p.submit(cmd.Pop(encode_key("k")))
     p.settle()
@@ -396,7 +418,7 @@ def test_the_nodes_do_not_keep_a_large_result(p: Process, size: int, is_kept: bo
     ("had_value", "always", "is_closed"), [(False, False, False), (True, False, True), (False, True, True)]
 )
 def test_a_process_that_ends_closes_its_session(p: Process, had_value: bool, always: bool, is_closed: bool) -> None:
-    """Unless `always` is set, that is worth a write only if the session may hold a value."""
+    """`close_session` closes the session only if it may hold a returned value, or if `always` is set."""
     if had_value:
         p.count()
         p.settle()
@@ -406,7 +428,9 @@ def test_a_process_that_ends_closes_its_session(p: Process, had_value: bool, alw
 
 
 def test_a_process_that_may_have_a_clone_leaves_its_session() -> None:
-    """The batch in flight is settled in the old session. No new one is sent there, and that session is closed."""
+    """When `era` changes, the process may have been cloned, so it stops using its session. It waits for the batch in
+    flight, sends later writes in a new session, and closes the old one.
+    """
     p = Process()
     p.proposals.era = lambda: "before"
     first = p.count()
@@ -427,7 +451,9 @@ def test_a_process_that_may_have_a_clone_leaves_its_session() -> None:
 
 
 def test_a_clone_may_share_only_the_writes_from_before_the_session() -> None:
-    """Both have the same ones, so a process that is paused again and again still gets to write."""
+    """Even if `era` changes all the time, writes that were queued before the session was requested are sent, because a
+    clone would have the same ones. Later writes have to wait.
+    """
     p = Process()
     p.proposals.era = object  # another era at each call
     earlier = p.count()
@@ -443,7 +469,7 @@ def test_a_clone_may_share_only_the_writes_from_before_the_session() -> None:
 
 
 def test_a_write_that_is_given_up_before_it_is_sent_is_never_applied(p: Process) -> None:
-    """So no read has to wait for its outcome."""
+    """A write that is given up while it is still queued is dropped, and no read has to wait for its outcome."""
     write = p.count()
     assert p.proposals.give_up(write)
     assert not p.proposals.busy
@@ -453,7 +479,9 @@ def test_a_write_that_is_given_up_before_it_is_sent_is_never_applied(p: Process)
 
 
 def test_a_write_that_was_sent_cannot_be_taken_back(p: Process) -> None:
-    """Giving it up leaves its outcome in doubt."""
+    """A write that was sent can't be recalled. If its caller gives up, its outcome is in doubt: it may still be
+    applied.
+    """
     (write,), commands = p.send_batches(1)
     assert not p.proposals.recall(write)
     assert not p.proposals.recall(None)
@@ -465,7 +493,9 @@ def test_a_write_that_was_sent_cannot_be_taken_back(p: Process) -> None:
 
 @pytest.mark.parametrize("original_is_first", [False, True])
 def test_an_empty_batch_settles_writes_that_were_given_up(p: Process, original_is_first: bool) -> None:
-    """Once it is applied, the original can no longer take effect."""
+    """If all callers of a batch have given up, an empty batch with the same number is resent in its place. Whichever of
+    the two is committed first takes effect, and the other is ignored.
+    """
     (write,), (original,) = p.send_batches(1)
     p.proposals.give_up(write)
     p.leader.connection = 2
@@ -478,7 +508,9 @@ def test_an_empty_batch_settles_writes_that_were_given_up(p: Process, original_i
 
 @pytest.mark.parametrize("given_up", [0, 1])
 def test_a_batch_is_sent_again_unchanged_while_one_caller_waits(p: Process, given_up: int) -> None:
-    """Either copy may be the one that is applied, so both must have the same results."""
+    """If only some callers of a batch have given up, it is resent unchanged. Either copy may be the one that is
+    applied, so both must have the same results.
+    """
     writes = [p.count(), p.count()]
     commands = p.step()
     p.proposals.give_up(writes[given_up])
@@ -487,7 +519,9 @@ def test_a_batch_is_sent_again_unchanged_while_one_caller_waits(p: Process, give
 
 
 def test_a_write_that_was_given_up_is_not_repeated_in_a_new_session(p: Process) -> None:
-    """Its caller may have found out meanwhile that it was not applied."""
+    """If the session ends, a write that was given up is not resent: its caller may have seen that it was
+    not applied.
+    """
     (write,), commands = p.send_batches(1)
     p.proposals.give_up(write)
     p.end_session()
@@ -497,7 +531,9 @@ def test_a_write_that_was_given_up_is_not_repeated_in_a_new_session(p: Process) 
 
 @pytest.mark.parametrize(("after", "content"), [(4, {"long": 1, "short": 1}), (6, {"long": 1}), (11, {})])
 def test_a_detached_write_is_sent_only_until_its_deadline(p: Process, after: int, content: dict[str, int]) -> None:
-    """No caller waits for it, so its outcome is in doubt from the start."""
+    """A detached write, for which no caller waits, is dropped if there is no leader before its deadline. Its outcome
+    counts as in doubt from the start.
+    """
     p.leader.connection = None
     p.proposals.detach(p.submit(increment("long")), 10)
     p.proposals.detach(p.submit(increment("short")), 5)
@@ -514,7 +550,7 @@ def test_a_detached_write_is_sent_only_until_its_deadline(p: Process, after: int
 
 @pytest.mark.parametrize("failure", [ClosedError, StorageError])
 def test_a_node_that_stops_tells_which_writes_may_be_applied(p: Process, failure: type[ReplidictError]) -> None:
-    """Those in flight may. Queued and later ones get the error that has stopped the node."""
+    """When the node stops, writes in flight raise `OutcomeUnknown`. Queued and later writes get the node's error."""
     (sent,), _ = p.send_batches(1)
     queued = p.count()
     p.proposals.stop(failure("the node has stopped"))
@@ -528,7 +564,7 @@ def test_a_node_that_stops_tells_which_writes_may_be_applied(p: Process, failure
 
 
 def test_a_write_is_answered_if_the_node_fails_while_making_its_batch(p: Process) -> None:
-    """It was not sent, and its caller is told so."""
+    """If the node fails while it builds a batch, the unsent write gets the node's error, not `OutcomeUnknown`."""
     write = p.count()
     with patch.object(p.leader, "has_room", side_effect=StorageError("the disk")), pytest.raises(StorageError):
         p.step()
@@ -537,7 +573,9 @@ def test_a_write_is_answered_if_the_node_fails_while_making_its_batch(p: Process
 
 
 def test_a_batch_for_which_there_is_no_memory_leaves_no_gap(p: Process) -> None:
-    """Its writes are not applied, and the next batch takes its number."""
+    """If encoding a batch raises `MemoryError`, its writes raise `NotCommitted`, and the next batch is applied as
+    usual.
+    """
     refused = p.count()
     with patch.object(cmd, "encode", side_effect=MemoryError):
         assert p.step() == []
@@ -547,7 +585,7 @@ def test_a_batch_for_which_there_is_no_memory_leaves_no_gap(p: Process) -> None:
 
 
 def test_a_refused_operation_fails_alone(p: Process) -> None:
-    """The other writes of its batch get their own results."""
+    """If one operation is refused, here for an unknown lease, the other writes of its batch still get their results."""
     writes = [p.count(), p.submit(cmd.Expiring(put("k", 1), None, lease=7)), p.count()]
     p.settle()
     assert outcomes(*writes) == [1, LeaseLost, 2]
@@ -558,14 +596,16 @@ def test_a_refused_operation_fails_alone(p: Process) -> None:
     [("DictFull", DictFull), ("QuotaFull", QuotaFull), ("LeaseLost", LeaseLost), ("OfALaterRelease", ReplidictError)],
 )
 def test_a_refusal_keeps_its_type_and_its_reason(name: str, kind: type[ReplidictError]) -> None:
-    """A type that this release doesn't know becomes a plain `ReplidictError`."""
+    """`refusal_in` turns "Type: reason" into that exception. An unknown type becomes a plain `ReplidictError`."""
     error = refusal_in(f"{name}: the reason")
     assert type(error) is kind
     assert "the reason" in str(error)
 
 
 def test_the_writes_of_an_oversized_batch_are_not_applied(p: Process) -> None:
-    """The node has put an empty batch in its place, so the session goes on."""
+    """If the node replaces an oversized batch with an empty one, its writes raise `ValueTooLarge`. Later writes
+    succeed.
+    """
     writes = [p.count(), p.submit(cmd.Delete(encode_key("k")))]
     (command,) = p.step()
     p.commit(cmd.without_operations(command))
@@ -575,7 +615,9 @@ def test_the_writes_of_an_oversized_batch_are_not_applied(p: Process) -> None:
 
 
 def test_a_token_gets_no_more_work_into_a_batch_than_its_node_accepts(p: Process) -> None:
-    """A write that is too much work by itself is refused."""
+    """A process that uses a token splits its writes so that no batch exceeds `BATCH_WORK`. A single write that exceeds
+    the limit raises `EncodingError`.
+    """
     p.proposals.has_token = True
     items = [(encode_key(number), encode(0)) for number in range(BATCH_WORK + 1)]
     too_much = p.submit(cmd.Update(items))
@@ -587,7 +629,9 @@ def test_a_token_gets_no_more_work_into_a_batch_than_its_node_accepts(p: Process
 
 @pytest.mark.parametrize("rises", [True, False])
 def test_a_write_waits_for_its_feature_level(p: Process, rises: bool) -> None:
-    """Earlier writes go ahead, and later ones wait behind it. It is refused if the level won't rise soon."""
+    """A write that needs a higher feature level waits for it, and holds up later writes but not earlier ones. It raises
+    `NotCommitted` if the level won't rise soon.
+    """
     p.level.current = 1
     p.submit(put("earlier", 1))
     write = p.count()
@@ -607,7 +651,7 @@ def test_a_write_waits_for_its_feature_level(p: Process, rises: bool) -> None:
 
 
 def test_a_full_disk_refuses_values_but_not_deletes(p: Process) -> None:
-    """A single node has just measured its disk, so it refuses them at once."""
+    """On a single node with a full disk, writes that store a value raise `DiskFull` at once, but deletes succeed."""
     p.leader.room = 0
     writes = [p.count(), p.submit(cmd.Delete(encode_key("k"))), p.count()]
     p.settle()
@@ -615,7 +659,7 @@ def test_a_full_disk_refuses_values_but_not_deletes(p: Process) -> None:
 
 
 def test_a_value_that_is_only_returned_needs_no_room(p: Process) -> None:
-    """The size of a write includes its result."""
+    """A write is not refused for lack of disk space if only its result is large. (`size` includes the result.)"""
     p.leader.room = 100
     write = p.count(size=1000)
     p.settle()
@@ -624,7 +668,9 @@ def test_a_value_that_is_only_returned_needs_no_room(p: Process) -> None:
 
 @pytest.mark.parametrize(("frees_room", "after", "outcome"), [(False, 0.9, 1), (False, 1.1, DiskFull), (True, 1.1, 1)])
 def test_a_value_waits_for_room_that_may_come_soon(p: Process, frees_room: bool, after: float, outcome: Any) -> None:
-    """The members report their room only with heartbeats, and deleting rows takes time. Earlier writes don't wait."""
+    """In a cluster with a full disk, a write waits `ROOM_WAIT` for space before it raises `DiskFull`, and longer while
+    space is being freed. Later writes wait behind it, but earlier ones don't.
+    """
     p.leader.room = 0
     p.leader.alone = False
     p.leader.frees_room = frees_room
@@ -641,7 +687,7 @@ def test_a_value_waits_for_room_that_may_come_soon(p: Process, frees_room: bool,
 
 
 def test_an_operation_before_a_write_waits_for_room_with_it(p: Process) -> None:
-    """The two must be in one batch."""
+    """While a write waits for disk space, its `before` operation is not sent either: the two must be in one batch."""
     p.leader.room = 0
     p.leader.frees_room = True
     write = p.count(before=increment("counter"))
@@ -652,7 +698,9 @@ def test_an_operation_before_a_write_waits_for_room_with_it(p: Process) -> None:
 
 
 def test_a_node_that_is_out_of_memory_takes_only_small_values(p: Process) -> None:
-    """A larger one first waits for a moment, in case memory is being freed."""
+    """A node that is out of memory accepts writes up to `largest_write`. A larger write waits for `ROOM_WAIT`, in case
+    memory is being freed, and then raises `DictFull`.
+    """
     p.proposals.out_of_memory = "the memory is full"
     p.proposals.largest_write = 100
     writes = [p.count(100), p.count(101), p.count(100)]
@@ -665,7 +713,9 @@ def test_a_node_that_is_out_of_memory_takes_only_small_values(p: Process) -> Non
 
 @pytest.mark.parametrize("with_delete", [False, True])
 def test_values_that_the_node_has_left_out_are_refused(p: Process, with_delete: bool) -> None:
-    """Other processes have filled its disk meanwhile. A write that it has kept gets its own result."""
+    """If the node drops the values from a batch because its disk has filled up, those writes raise `DiskFull`. A delete
+    in the same batch gets its own result.
+    """
     kept: list[cmd.Operation] = [cmd.Delete(encode_key("k"))] if with_delete else []
     writes = [p.count(), *map(p.submit, kept)]
     (command,) = p.step()
@@ -679,23 +729,27 @@ def test_values_that_the_node_has_left_out_are_refused(p: Process, with_delete: 
 
 
 def test_under_overload_writes_that_are_too_late_are_not_sent(p: Process) -> None:
-    """Those are certainly not applied. The rest keep their order, and the end of a job is never refused."""
+    """Under overload, queued writes that can't finish before their timeout raise `NotCommitted`, and are never applied.
+    The rest keep their order. Giving back a job is never refused, nor is a write without a timeout.
+    """
     writes = [p.count(SMALL_BYTES, timeout=5) for _ in range(100)]
     job_end = p.submit(cmd.GiveBackJob(1, None), timeout=5)
-    patient = p.count()
+    without_timeout = p.count()
     was_overloaded = False
     while commands := p.step():
         p.now += 1
         p.commit(*commands)
         was_overloaded |= p.proposals.is_overloaded
-    results = [each for each in outcomes(*writes, patient) if each is not NotCommitted]
+    results = [each for each in outcomes(*writes, without_timeout) if each is not NotCommitted]
     assert was_overloaded and WINDOW < len(results) < len(writes)
     assert results == list(range(1, p.content["counter"] + 1))
-    assert outcomes(job_end, patient) == [None, len(results)]
+    assert outcomes(job_end, without_timeout) == [None, len(results)]
 
 
 def test_a_slow_batch_alone_refuses_no_write(p: Process) -> None:
-    """After a failover, for instance, a write that was made meanwhile is sent, however little time it has left."""
+    """One slow batch, as after a failover, is no overload. A write behind it is sent, however little
+    time it has left.
+    """
     _, commands = p.send_batches(1)
     p.now += 1
     write = p.count(timeout=5)
@@ -711,7 +765,9 @@ def test_a_slow_batch_alone_refuses_no_write(p: Process) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_every_answer_is_true_whatever_happens_to_the_commands(seed: int) -> None:
-    """Commands are lost, repeated and reordered, while leaders change, sessions end and callers give up."""
+    """Writes are applied at most once and in order, and every answer is correct, although commands are randomly lost,
+    repeated and reordered, leaders change, sessions end and callers give up.
+    """
     rng = Random(seed)
     p = Process()
     writes: list[Write] = []
@@ -741,6 +797,8 @@ def test_every_answer_is_true_whatever_happens_to_the_commands(seed: int) -> Non
         elif writes and not writes[-1].answered and p.proposals.give_up(writes[-1]):
             never_sent.append(writes[-1])
         on_the_way += p.step()
+
+    # Let everything finish with a new leader, then deliver the stale commands.
     p.leader.connection = -1
     p.commit(*p.step())
     p.settle()

@@ -62,7 +62,9 @@ def copy() -> Copy:
 
 
 def test_a_read_waits_for_its_index_and_continues_once(copy: Copy) -> None:
-    """Reads that arrive together share a request."""
+    """Reads that arrive together share one request for a read index. Each continues once, when that
+    index is applied.
+    """
     reads = [copy.submit(), copy.submit()]
     assert copy.wake.called and copy.reads.waiting
     assert copy.step(last_applied=3) == []
@@ -77,7 +79,9 @@ def test_a_read_waits_for_its_index_and_continues_once(copy: Copy) -> None:
 
 
 def test_a_read_never_uses_the_answer_to_an_earlier_request(copy: Copy) -> None:
-    """A write may have been acknowledged between that request and the read."""
+    """Each read waits for the answer to a request that was sent after it began. An earlier answer could miss a write
+    that was acknowledged in between.
+    """
     first = copy.submit()
     copy.step()
     second = copy.submit()
@@ -92,7 +96,7 @@ def test_a_read_never_uses_the_answer_to_an_earlier_request(copy: Copy) -> None:
 
 
 def test_each_read_waits_for_its_own_index(copy: Copy) -> None:
-    """The answers may come in any order."""
+    """A read continues as soon as its own index is applied, even if an earlier read still waits for a higher one."""
     high = copy.read_at(7)
     low = copy.read_at(5)
     also_low = copy.read_at(5)
@@ -102,7 +106,7 @@ def test_each_read_waits_for_its_own_index(copy: Copy) -> None:
 
 @pytest.mark.parametrize("becomes_leader", [False, True])
 def test_a_read_that_found_no_leader_asks_again(copy: Copy, becomes_leader: bool) -> None:
-    """It does so after a pause, or at once if this node has become the leader."""
+    """A read that found no leader asks again after `RETRY_PAUSE`, or at once if this node has become the leader."""
     read = copy.submit()
     copy.step()
     copy.requests.pop()(None)
@@ -120,14 +124,16 @@ def test_a_read_that_found_no_leader_asks_again(copy: Copy, becomes_leader: bool
 
 
 def test_no_index_is_requested_for_a_read_that_was_given_up(copy: Copy) -> None:
-    """Otherwise, reads that time out would pile up while there is no leader."""
+    """No read index is requested for an abandoned read. Otherwise such reads would pile up while there is no leader."""
     copy.submit().abandoned = True
     copy.step()
     assert (copy.requests, copy.reads.waiting) == ([], False)
 
 
 def test_a_read_asks_again_if_the_term_changes(copy: Copy) -> None:
-    """The entry at its index may be a `Tick` that was lost, and replaced by another entry."""
+    """If the term changes before a read's index is applied, the read asks for a new index. The entry at the old index
+    may be a `Tick` that the new leader has replaced.
+    """
     reads = [copy.read_at(5), copy.read_at(5)]
     copy.state.term = 2
     assert copy.step(last_applied=5) == []
@@ -137,7 +143,9 @@ def test_a_read_asks_again_if_the_term_changes(copy: Copy) -> None:
 
 
 def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) -> None:
-    """A read with `applied` also wants the revision and the locks, so it waits until the `Tick` is applied."""
+    """When the copy has hidden the expired keys ahead of the `Tick` at index 5, a plain read for that index continues.
+    A read with `applied=True` also needs the revision and the locks, so it waits until the `Tick` is applied.
+    """
     barrier = copy.submit(applied=True)
     plain = copy.read_at(5)
     beyond = copy.read_at(6)
@@ -149,8 +157,10 @@ def test_only_plain_reads_continue_once_the_expired_keys_are_hidden(copy: Copy) 
 
 
 def test_a_read_waits_for_all_keys_that_had_expired(copy: Copy, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here each `Tick` removes one key. Keys that expire later don't hold the read up."""
-    monkeypatch.setattr(coordination, "PER_ENTRY_MAX", 1)
+    """A read continues only when all keys that had expired at its index are removed, even if that takes several `Tick`
+    entries. Keys that expire later don't hold it up, and an abandoned read doesn't wait.
+    """
+    monkeypatch.setattr(coordination, "PER_ENTRY_MAX", 1)  # each `Tick` removes only one key
     machine = copy.machine
     apply_next(machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
     ttls = {"a": 10, "b": 10, "c": 10, "d": 20, "e": 20}
@@ -171,7 +181,9 @@ def test_a_read_waits_for_all_keys_that_had_expired(copy: Copy, monkeypatch: pyt
 
 @pytest.mark.parametrize("stop", [Reads.stop, Reads.become_read_only])
 def test_every_read_fails_once_when_the_node_stops(copy: Copy, stop: Callable[[Reads, StorageError], None]) -> None:
-    """That holds however far it has come. A late answer changes nothing, and a new read raises the error."""
+    """When the node stops or becomes read-only, every pending read fails once, whatever stage it has reached. A late
+    answer changes nothing, and a new read raises the error.
+    """
     confirmed = copy.read_at(5)
     asked = copy.submit()
     copy.step()
@@ -189,7 +201,9 @@ def test_every_read_fails_once_when_the_node_stops(copy: Copy, stop: Callable[[R
 
 @pytest.mark.parametrize(("is_doubtful", "stops", "reports"), [(True, False, 1), (False, False, 0), (True, True, 0)])
 def test_a_doubt_is_reported_only_on_a_current_copy(copy: Copy, is_doubtful: bool, stops: bool, reports: int) -> None:
-    """Hidden keys are not enough for that, and a read that fails reports nothing."""
+    """`confirm` calls `report` only if the condition still holds once the read index is applied. It is not enough that
+    expired keys are hidden ahead of that index, and a read that fails reports nothing.
+    """
     report = Mock()
     confirm(copy.reads, lambda: is_doubtful, report)
     copy.step()

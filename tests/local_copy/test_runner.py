@@ -16,7 +16,9 @@ SHARED = pytest.mark.skipif(sys.platform == "win32", reason="there is no node pr
 
 @KINDS
 def test_a_lease_is_reported_lost_while_the_copy_is_held_up(tmp_path, kind):
-    """The copy's thread can't renew the lease, and it can't report that either. Another thread does."""
+    """While the copy's thread is stalled, it can't renew a lease. Another thread then sets `lease.lost`, and writes
+    with that lease raise `LeaseLost`.
+    """
     with alone(tmp_path / "d", kind) as d:
         lease = d.lease(ttl=0.5)
         with standing_still(d):

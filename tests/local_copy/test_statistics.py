@@ -40,8 +40,12 @@ def test_writes_are_counted_where_they_happened(steps: list[tuple[float, int]]) 
         statistics.sample(revision, 1, "a:1")
         number = int(clock.now / INTERVAL)
         model[number] = model.get(number, 0) + writes
-    here = int(clock.now / INTERVAL)
-    expected = {here - number: writes for number, writes in model.items() if writes and here - number < INTERVALS}
+    current_interval = int(clock.now / INTERVAL)
+    expected = {
+        current_interval - number: writes
+        for number, writes in model.items()
+        if writes and current_interval - number < INTERVALS
+    }
     assert {each.ago: each.writes for each in statistics.recent().counted if each.writes} == expected
 
 
@@ -87,6 +91,7 @@ def test_elections_are_remembered_the_newest_first() -> None:
 
 
 def writes(d: ReplicatedDict[Any, Any]) -> int:
+    """Return how many writes the statistics of this dict have counted."""
     return sum(each.writes for each in recent_of(d).counted)
 
 
@@ -107,7 +112,7 @@ def test_a_node_counts_what_it_does(tmp_path: Path) -> None:
 
 
 def test_a_restart_is_no_write(tmp_path: Path) -> None:
-    """What a node reads from its disk when it is opened does not count as writes."""
+    """The data that a node loads from its disk at a restart is not counted as writes."""
     with ReplicatedDict[str, str](tmp_path / "d") as d:
         d.update({f"{number}": "x" * 1000 for number in range(100)})
         assert disk_bytes_of(d) > 100_000

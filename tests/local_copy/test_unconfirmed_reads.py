@@ -20,9 +20,10 @@ from tests.support.internals import copy_of
 
 
 @contextmanager
-def first_up(root, missed, kind="own"):
-    """Yield a dict that has fallen back to a copy without the `missed` values, and a function. That starts some writes,
-    lets the other node return while they wait, and returns their errors."""
+def stale_node_without_leader(root, missed, kind="own"):
+    """Yield a dict whose node has missed the `missed` values and has no leader, and the function `errors_of`. That
+    function starts the given writes, starts a second node while they wait, and returns each write's error or None.
+    """
     with cluster(root, options=QUICK, timeout=60) as nodes:
         addresses = [node.status().address for node in nodes]
         nodes[0].update(dict.fromkeys(["old", "unchanged"], "old"))
@@ -52,13 +53,17 @@ def first_up(root, missed, kind="own"):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", ["own", "attached", "attached-part", "attached-none"])
 def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, kind):
-    """Each read here is followed by its write. Once the copy is confirmed, nothing is checked any more."""
+    """A program reads a stale copy without a leader, and then writes. A write is refused only if it would replace a
+    value that the program has read and that has changed meanwhile. Once the copy is confirmed, nothing is checked.
+    """
     keys = ["old", "in", "get", "many", "counted/1", "scanned/1", "cleared/1", (1, 2), "unread", "same", "typed/1"]
-    with first_up(tmp_path, dict.fromkeys(keys, "new"), kind) as (d, errors_of):
+    with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new"), kind) as (d, errors_of):
         typed = d.sub("typed/", type=str)
+        # Read the stale copy in different ways.
         assert d["old"] == d["unchanged"] == "old"
         assert not any(["in" in d, d.get("get"), d.get_many(["many", "same", "absent"]), d.get("cleared/1")])
         assert not any([len(d.sub("counted/")), d.scan("scanned/"), d.get((1, 2))])
+        # Without a leader, writes time out and are never applied.
         for view, key in ((d, "old"), (typed, "1")):
             with pytest.raises(NotCommitted, match="never will be"):
                 view.set(key, "mine", timeout=0.01)
@@ -86,15 +91,19 @@ def test_only_a_write_over_what_was_read_and_has_changed_is_refused(tmp_path, ki
         errors = errors_of([*refused.values(), *allowed])
         assert [error and error.keys for error in errors] == [(key,) for key in refused] + [None] * len(allowed)
         assert "wait_ready()" in str(errors[0])
-        mine = dict.fromkeys(["unread", "unchanged", "absent", "typed/1"], "mine")
-        assert d.snapshot() == dict.fromkeys(keys, "new") | mine
+        written = dict.fromkeys(["unread", "unchanged", "absent", "typed/1"], "mine")
+        assert d.snapshot() == dict.fromkeys(keys, "new") | written
+
+        # The copy is confirmed now, so a write that was refused before succeeds.
         d["in"] = "mine"
         wait_until(lambda: copy_of(d).unconfirmed_reads is None, "reads are no longer noted")
 
 
 def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
-    """Listing the dict reads all keys. An adapter's library would not expect the error."""
-    with first_up(tmp_path, {"users": ["ann"], "apscheduler/job": "new"}) as (d, errors_of):
+    """After listing a stale copy, which counts as reading all keys, an asyncio write over a missed value raises
+    `TransactionConflict`. An adapter's write is not refused, because its library would not expect that error.
+    """
+    with stale_node_without_leader(tmp_path, {"users": ["ann"], "apscheduler/job": "new"}) as (d, errors_of):
         assert "users" not in list(d)
         jobs = ReplidictJobStore(d)
 
@@ -110,9 +119,11 @@ def test_coroutines_are_refused_and_adapters_are_not(tmp_path):
 
 
 def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
-    """Every listener takes a snapshot, but only one with `snapshot=True` shows it."""
+    """A watch or listener with `snapshot=True` counts as a read of the stale copy, so a write over a missed value
+    raises `TransactionConflict`. A listener without a snapshot does not count.
+    """
     keys = ["watched/1", "heard", "not heard"]
-    with first_up(tmp_path, dict.fromkeys(keys, "new")) as (d, errors_of):
+    with stale_node_without_leader(tmp_path, dict.fromkeys(keys, "new")) as (d, errors_of):
         with d.sub("watched/").watch(snapshot=True) as watch:
             assert not watch.next(0).events
         d.on_change(id, "heard", snapshot=True).close()
@@ -122,16 +133,20 @@ def test_a_snapshot_counts_as_a_read_if_the_program_gets_it(tmp_path):
 
 
 def test_a_program_does_not_conflict_with_its_own_write(tmp_path, monkeypatch):
-    """The write's result may arrive before the confirmation."""
-    with first_up(tmp_path, {"other": 1}) as (d, errors_of):
+    """A program reads a key from an unconfirmed copy and increments it. A further write to that key is not refused,
+    even if the copy is still unconfirmed: the only change was the program's own.
+    """
+    with stale_node_without_leader(tmp_path, {"other": 1}) as (d, errors_of):
         monkeypatch.setattr(copy_of(d), "_seek_confirmation", lambda: None)
         assert "n" not in d
         assert errors_of([lambda: d.increment("n")]) == [None]
-        d["n"] = 0
+        d["n"] = 0  # raises no `TransactionConflict`
 
 
 def test_a_program_that_reads_without_end_is_taken_to_have_read_everything(monkeypatch):
-    """So the notes stay small on a node that never gets a leader."""
+    """After more than `KEYS_MAX` keys were read from an unconfirmed copy, every key counts as read. That limits the
+    memory used on a node that never gets a leader.
+    """
     monkeypatch.setattr(unconfirmed_reads, "KEYS_MAX", 1)
     reads = UnconfirmedReads(KeyMap())
     reads.note_key("a")

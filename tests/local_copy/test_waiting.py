@@ -21,7 +21,7 @@ def test_a_leftover_wake_up_is_not_taken_for_an_answer(tmp_path, wait, error):
     address, nobody = free_addresses(2)
     with ReplicatedDict(tmp_path / "d", address=address, peers=[nobody]) as d:
         steps = wait(ThreadWaiter(copy_of(d)))
-        assert next(steps) == 60
-        assert 0 < steps.send(True) <= 60
+        assert next(steps) == 60  # the generator yields how long to wait
+        assert 0 < steps.send(True) <= 60  # True: it was woken
         with pytest.raises(error):
-            steps.send(False)
+            steps.send(False)  # False: the wait has timed out

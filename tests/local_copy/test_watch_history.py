@@ -163,6 +163,7 @@ class Reader:
             return False
         assert self.woken, "there was something to read, but the reader was not woken"
         assert (found.revision, list(map(plain, found.changes))) == expected
+        # Reading again gives the same, until the cursor has passed it.
         again = self.cursor.read()
         assert again is not None and again == found, "it is not read before it was passed"
         self.cursor.passed(found)
@@ -253,8 +254,9 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
 
 
 def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
-    """A short command does not make a write wait until a whole history is dropped. A few writes later, the history is
-    within its limits again."""
+    """`DeletePrefix` drops at most `DROP_AT_ONCE` old changes from the history, so that it stays fast. The next few
+    writes drop the rest, until the history is within its limits again.
+    """
     count = 5 * DROP_AT_ONCE
     world = World(count, 1 << 30, count)
     for first in range(0, count, 100):
@@ -267,7 +269,9 @@ def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
 
 
 def test_large_values_replace_many_small_changes() -> None:
-    """However many small changes have to be dropped for them, the history exceeds its bytes by one change at most."""
+    """When large values push many small changes out of the history, it never exceeds its byte limit by more than one
+    change.
+    """
     count = 10 * DROP_AT_ONCE
     size = 1 << 20
     world = World(count, 4 * size, count)
@@ -282,15 +286,15 @@ def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
     """A write looks up only the watchers of its own key, and does not even look at 10,000 others."""
     world = World(1_000, 1 << 20, 1_000)
     others = [Reader(world, Interest(key=frozenset((number,))), 0) for number in range(10_000)]
-    mine = Reader(world, Interest(key=frozenset(("k",))), 0)
+    of_key = Reader(world, Interest(key=frozenset(("k",))), 0)
     prefixed = Reader(world, Interest(prefix="k"), 0)
-    for reader in (*others, mine, prefixed):
+    for reader in (*others, of_key, prefixed):
         assert not reader.read()
     world.history.wake()
     with mock.patch.object(Interest, "covers") as covers:
         world.batch([put("k", 1)])
     covers.assert_not_called()
-    assert [reader.woken for reader in (mine, prefixed)] == [True, True]
+    assert [reader.woken for reader in (of_key, prefixed)] == [True, True]
     assert not any(reader.woken for reader in others)
 
 
@@ -301,12 +305,14 @@ def test_watchers_are_woken_in_order() -> None:
     for number in range(50):
         Cursor(world.history, Interest(), partial(woken.append, number), 0)
     world.batch([put("k", 1)])
-    world.history.waiters.wake_all()
+    world.history.waiters.wake_all()  # wakes them all a second time
     assert woken == [*range(50)] * 2
 
 
 def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
-    """The keys of a cleared prefix are looked at only until the watchers that they may concern have been found."""
+    """When a prefix is deleted, its keys are examined only until all watchers that it may concern have been found. Here
+    that takes 3 of the 100 keys.
+    """
     world = World(1_000, 1 << 20, 1_000)
     world.batch([put(f"a/{number}", 1) for number in range(100)])
     interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
@@ -325,17 +331,17 @@ def test_readers_in_other_threads(number: int) -> None:
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     found: list[list[int]] = [[] for _ in range(3)]
-    bells = [threading.Semaphore(0) for _ in found]
+    wake_ups = [threading.Semaphore(0) for _ in found]
     writes = 1_500
     interests = [Interest(), Interest(prefix="k"), Interest(key=frozenset(("k1",)))]
 
     def read(which: int) -> None:
-        cursor = Cursor(world.history, interests[which], bells[which].release, 0)
+        cursor = Cursor(world.history, interests[which], wake_ups[which].release, 0)
         wanted = writes if which < 2 else writes // 3
         while len(found[which]) < wanted:
             told = cursor.read()
             if told is None:
-                assert bells[which].acquire(timeout=30), f"{which}: nobody woke it after {len(found[which])}"
+                assert wake_ups[which].acquire(timeout=30), f"{which}: nobody woke it after {len(found[which])}"
             else:
                 found[which].append(told.revision)
                 cursor.passed(told)
@@ -370,7 +376,9 @@ def test_a_wake_up_in_the_middle_of_anything() -> None:
 
 @given(st.lists(st.lists(st.sampled_from([*KEYS, None]), min_size=1, max_size=6), max_size=4))
 def test_readers_of_an_indexed_piece_get_what_a_search_finds(updates: list[list[Hashable]]) -> None:
-    """The piece has several revisions and several blocks, and keys of all types."""
+    """Cursors read the same changes from a batch whether the history has indexed it (`FEW_CHANGES` is 0) or searches
+    it. The batch has several revisions, several blocks and keys of all types.
+    """
 
     def read_by_all(few_changes: int) -> list[tuple[Interest, list[KeyChange]]]:
         world = World(1000, 10**6, 1000)

@@ -32,6 +32,7 @@ def same_digest(nodes: list[Dict]) -> bool:
 
 
 def misapply(node: Dict) -> None:
+    """Make the node store "wrong" whenever a command says "right", so that its state diverges."""
     machine = copy_of(node).machine
     apply = machine.apply
 
@@ -54,8 +55,9 @@ def test_members_show_the_same_digest(tmp_path: Path) -> None:
 
 
 def test_a_slow_digest_is_put_off_for_a_while() -> None:
-    """The leader doesn't make writes wait for a digest right after many keys have changed, but it never stops
-    comparing."""
+    """If computing a digest would be slow, the leader postpones it for up to `DELAY`, so that writes needn't wait.
+    After that it computes the digest anyway.
+    """
     with a_leader() as a:
         comparison = DigestComparison(a.state, lambda: b"digest", lambda: slow)
         slow = False
@@ -98,6 +100,8 @@ def test_two_that_differ_go_on_and_say_so(
         wait_until(
             lambda: any("no majority of the voters agrees" in each.message for each in caplog.records), "it is said"
         )
+
+        # The cluster still accepts writes and reads.
         nodes[1]["key"] = "right"
         assert nodes[0].get("key", linearizable=True) == "right"
 

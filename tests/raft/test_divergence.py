@@ -12,13 +12,15 @@ from replidict.storage.directory import DIVERGED
 from tests.support.storage import rig
 
 
-def found(node, level, origin, keys):
+def create_cluster(node, level, origin, keys):
+    """Raise the node's feature level, which records `origin` as the cluster's origin, and write the keys."""
     node.perform_alone(cmd.RaiseLevel(level, origin))
     for key in keys:
         node.put(key, origin)
 
 
 def send_snapshot(leader, member):
+    """Have the member check a snapshot of the leader. This raises `StorageError` if it is from another cluster."""
     _, loaded = snapshot.load(leader.snapshot(leader.file.with_name("snapshot")).path)
     state = SimpleNamespace(own_address="a", directory=member.file.parent, store=member.store)
     check_snapshot(state, member.machine, loaded)
@@ -26,11 +28,13 @@ def send_snapshot(leader, member):
 
 @pytest.mark.parametrize("later_level", [6, 7])
 def test_an_origin_that_an_earlier_release_has_replaced_stops_nobody(tmp_path, later_level):
-    """The member has applied the first leader's entries, but not those of the second."""
+    """Under an earlier release, a second leader could replace the cluster's origin. A member that still has the first
+    origin accepts that leader's snapshot, and is not marked as diverged.
+    """
     with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
-        found(member, 5, "first", "ab")
-        found(leader, 5, "first", "ab")
-        found(leader, 6, "second", "bc")
+        create_cluster(member, 5, "first", "ab")
+        create_cluster(leader, 5, "first", "ab")
+        create_cluster(leader, 6, "second", "bc")
         leader.perform_alone(cmd.RaiseLevel(later_level))
         send_snapshot(leader, member)
     assert not (tmp_path / "member" / DIVERGED).exists()
@@ -40,9 +44,11 @@ def test_an_origin_that_an_earlier_release_has_replaced_stops_nobody(tmp_path, l
     ("own_level", "level", "keys"), [(5, 5, "xxx"), (6, 7, "xxx"), (5, 7, "xyz"), (5, 7, "abc"), (5, 7, "")]
 )
 def test_a_second_founding_is_noticed(tmp_path, own_level, level, keys):
-    """Either the origin can't have been replaced, or the data shows that the clusters differ."""
+    """A member refuses a snapshot from a separately created cluster. It can tell either because the feature levels rule
+    out that the origin was replaced, or because the data differs.
+    """
     with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
-        found(member, own_level, "first", "ab")
-        found(leader, level, "second", keys)
+        create_cluster(member, own_level, "first", "ab")
+        create_cluster(leader, level, "second", keys)
         with pytest.raises(StorageError, match="another cluster that was created"):
             send_snapshot(leader, member)

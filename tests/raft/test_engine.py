@@ -48,33 +48,37 @@ def test_what_runs_of_pysyncobj() -> None:
 
 
 def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that was away applies the entries that it missed in steps. Each has two parts of at most `APPLY_BYTES`,
-    like a step of the leader, so that a follower is never the slower one."""
+    """A follower that was down applies the entries that it missed in small steps. Like the leader, it applies up to
+    twice `APPLY_BYTES` per step.
+    """
     monkeypatch.setattr(replidict.raft.engine, "APPLY_BYTES", 5_000)
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         leader = a_leader(cluster)
-        away = next(machine for machine in cluster.machines.values() if machine is not leader)
-        away.crash()
+        follower = next(machine for machine in cluster.machines.values() if machine is not leader)
+        follower.crash()
         for number in range(20):
             write = put(leader, number, "x" * 2_000)
             until(cluster, lambda write=write: write.result is not None, "it is written")  # type: ignore[misc]
-        away.start()
-        assert away.node is not None
-        state = away.node.engine.state
-        seen = [away.node.engine.state.last_applied]
+        follower.start()
+        assert follower.node is not None
+        state = follower.node.engine.state
+        applied_indexes = [follower.node.engine.state.last_applied]
 
         def caught_up() -> bool:
-            if state.last_applied != seen[-1]:
-                seen.append(state.last_applied)
+            if state.last_applied != applied_indexes[-1]:
+                applied_indexes.append(state.last_applied)
             return state.last_applied >= 20 and state.last_applied == leader.node.engine.state.last_applied  # type: ignore[union-attr]
 
         until(cluster, caught_up, "it has caught up")
-        assert len(seen) > 5 and {later - earlier for earlier, later in pairwise(seen[1:])} == {4}, seen
+        # Two entries of 2,000 bytes fit into `APPLY_BYTES`, so each step applies four.
+        assert len(applied_indexes) > 5 and {later - earlier for earlier, later in pairwise(applied_indexes[1:])} == {
+            4
+        }, applied_indexes
 
 
 def test_few_writes_wait_for_many_in_flight() -> None:
-    """A further batch is sent only when it is as large as those in flight, or when they are answered."""
+    """While writes are in flight, the next batch is sent only once it has as many writes, or they are answered."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         leader = a_leader(cluster)
@@ -87,7 +91,7 @@ def test_few_writes_wait_for_many_in_flight() -> None:
             writes += [put(leader, len(writes) + number + 1) for number in range(count)]
             leader.node.proposals.step()
             sent.append(sum(write.sent for write in writes))
-        assert sent == [2, 2, 4, 4]
+        assert sent == [2, 2, 4, 4]  # the third write waited for the fourth, and the fifth is still waiting
         until(cluster, lambda: all(write.answered for write in writes), "all are written")
 
 
@@ -101,6 +105,8 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
         asked = list[str]()
 
         def read(silent: str | None = None) -> float:
+            """Make a read while all messages from `silent` are dropped, and return how long it took."""
+
             def passes(sender: str, receiver: str, message: Message) -> bool:
                 if isinstance(message, ConfirmLeader):
                     asked.append(receiver)
@@ -114,6 +120,7 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
             until(cluster, lambda: bool(answered), "the read is answered")
             return answered[0] - began
 
+        # Let the leader learn which follower answers first.
         read()
         read()
         first = asked[0]
@@ -131,6 +138,7 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
         until(cluster, lambda: engine.read_index.lease_until > leader.clock(), "it has a lease")
         message = engine.members_are()
         assert message.election_timeout == cluster.options.election_timeout
+        # One follower now reports a timeout of 0, which means "unknown".
         engine.on_message(next(iter(engine.peers)), msgspec.structs.replace(message, election_timeout=0.0))
         cluster.loop.run_until(cluster.loop.now + 1)
         assert engine.state.is_leader and engine.read_index.lease_until <= leader.clock()
@@ -138,7 +146,9 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
 
 @pytest.mark.parametrize("is_in_log", [True, False])
 def test_a_leader_steps_down_if_it_has_missed_a_configuration(is_in_log: bool) -> None:
-    """It was elected among other members than the committed ones. A configuration of its own log is no such reason."""
+    """A leader steps down when it learns of a committed configuration that is not in its log, because it was elected by
+    an outdated set of members. If the configuration is in its log, it stays the leader.
+    """
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         leader = a_leader(cluster)
@@ -166,15 +176,17 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
         leader = a_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
         assert leader.node is not None and follower.node is not None
-        lie = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])
+        foreign_members = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])
         for engine in (leader.node.engine, follower.node.engine):
             before = engine.state.members
-            engine.on_non_member(lie)
+            engine.on_non_member(foreign_members)
             assert engine.state.members == before
-        alone = follower.node.engine
+
+        # Without a leader, the follower believes the message, which does not list it as a member.
+        follower_engine = follower.node.engine
         for machine in cluster.machines.values():
             if machine is not follower:
                 machine.crash()
-        until(cluster, lambda: not alone.elections.leader_is_alive(), "it has no leader")
+        until(cluster, lambda: not follower_engine.elections.leader_is_alive(), "it has no leader")
         with pytest.raises(RemovedError):
-            alone.on_non_member(lie)
+            follower_engine.on_non_member(foreign_members)

@@ -1,4 +1,4 @@
-"""The rules of founding that no seed of the simulator can tell from bad luck."""
+"""The rules for bootstrapping a cluster by discovery, where the simulator can't tell a violation from bad luck."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", 
 
 
 def newcomer(entered=None, voter_count=2):
+    """Return the new node "a". When it becomes a member of a cluster, that is recorded in the list `entered`."""
     return Newcomer(
         Identity("", "a", "a:1"), Promises(), voter=True, voter_count=voter_count, save=lambda promises: None,
         enter=(entered if entered is not None else []).append, new_cluster_id=lambda: "new",
     )  # fmt: skip
 
 
-def run(node, listed, answers, lookup_error=""):
-    """Run a round in which the other nodes always give these answers. Returns its steps."""
+def run_round(node, listed, answers, lookup_error=""):
+    """Run a discovery round that finds the `listed` addresses, which give these `answers`. Return its steps."""
     steps = node.round(listed, lookup_error)
     taken = []
     result = None
@@ -30,66 +31,83 @@ def run(node, listed, answers, lookup_error=""):
 
 
 def test_a_node_promises_only_if_all_addresses_that_it_knows_now_have_answered():
+    """A new node accepts a proposal to create a cluster only if the proposal covers every address of its
+    last lookup.
+    """
     node = newcomer()
     assert node.answer(FOUNDING).promises.given == []  # before its first lookup
-    run(node, ["b:1", "c:1"], {})
-    assert node.answer(FOUNDING).promises.given == []
-    run(node, ["b:1"], {})
+    run_round(node, ["b:1", "c:1"], {})
+    assert node.answer(FOUNDING).promises.given == []  # "c:1" is not part of the proposal
+    run_round(node, ["b:1"], {})
     assert node.answer(FOUNDING).promises.given == [FOUNDING]
 
 
 def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
+    """A node that has accepted proposal 2 keeps its promise when the proposer reports that proposal 1 is withdrawn."""
     node = newcomer()
-    run(node, ["b:1"], {})
+    run_round(node, ["b:1"], {})
     node.answer(FOUNDING)
-    run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
+    run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
     assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish creating the cluster")
 
 
 def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():
+    """Two nodes with the same address find that the cluster exists. The one that accepted the proposal to create it
+    becomes a member directly. The one that lost its disk, and with it the promise, has to ask to join.
+    """
     entered = []
     member = {"b:1": NodeReport("b", "b:1", "cluster")}
     founder = newcomer(entered)
     wiped = newcomer(entered)
-    run(founder, ["b:1"], {})
+    run_round(founder, ["b:1"], {})
     founder.answer(FOUNDING)
-    assert run(wiped, ["b:1"], member)[-1] == ("b:1", "cluster") and not entered
-    run(founder, ["b:1"], member)
+    # Its last step is a request to join.
+    assert run_round(wiped, ["b:1"], member)[-1] == ("b:1", "cluster") and not entered
+    run_round(founder, ["b:1"], member)
     assert [(each.cluster_id, each.members.node_ids) for each in entered] == [("cluster", FOUNDING.founders)]
 
 
 def test_a_second_cluster_still_counts_while_it_is_listed_but_silent():
+    """A node that has discovered two clusters joins neither, even if one stops answering. It joins the other once the
+    silent address is no longer listed.
+    """
     node = newcomer()
     first = {"b:1": NodeReport("b", "b:1", "one")}
-    run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
-    assert len(run(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict
-    assert run(node, ["b:1"], first)[-1] == ("b:1", "one")
+    run_round(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
+    assert len(run_round(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict  # it only asks, and doesn't join
+    assert run_round(node, ["b:1"], first)[-1] == ("b:1", "one")
 
 
 def test_a_second_cluster_that_stays_silent_stops_counting():
+    """A node that has discovered two clusters joins one of them after the other was silent for
+    `SILENT_ROUNDS` rounds.
+    """
     node = newcomer()
     first = {"b:1": NodeReport("b", "b:1", "one")}
-    run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
-    last_steps = [run(node, ["b:1", "c:1"], first)[-1] for _ in range(SILENT_ROUNDS + 1)]
+    run_round(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
+    last_steps = [run_round(node, ["b:1", "c:1"], first)[-1] for _ in range(SILENT_ROUNDS + 1)]
     assert last_steps == [*[Ask(["b:1", "c:1"])] * SILENT_ROUNDS, ("b:1", "one")]
 
 
 def test_two_nodes_with_one_address_found_nothing():
+    """A node does not create a cluster while another node claims the same address."""
     node = newcomer()
-    run(node, ["b:1"], {"b:1": NodeReport("b", "a:1", "")})
+    run_round(node, ["b:1"], {"b:1": NodeReport("b", "a:1", "")})
     assert "two nodes go by the address a:1" in node.waiting_for
 
 
 def test_the_highest_voter_count_decides():
+    """A node with `voter_count=2` waits for a third node if its peer has `voter_count=3`."""
     node = newcomer()
-    run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", voter_count=3)})
+    run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", voter_count=3)})
     assert "voter_count=3 needs 3" in node.waiting_for
 
 
 def test_too_many_addresses_are_not_asked():
+    """If a peer reports so many addresses that the limit is exceeded, the node contacts none of them, and says why."""
     node = newcomer()
     known = [f"c:{port}" for port in range(1, ADDRESSES_MAX)]
-    assert run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", known)}) == [Ask(["b:1"])]
+    assert run_round(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", known)}) == [Ask(["b:1"])]
     assert "more than 256 addresses" in node.waiting_for
 
 
@@ -101,16 +119,21 @@ def proposed_founders(node, places):
         addresses[each]: NodeReport(each, addresses[each], "", voter_count=3, zone=zone, leader_priority=priority)
         for each, (zone, priority) in places.items()
     }
-    foundings = [step.founding for step in run(node, list(reports), reports) if step.founding]
+    foundings = [step.founding for step in run_round(node, list(reports), reports) if step.founding]
     return "".join(sorted(foundings[0].founders.values())) if foundings else None
 
 
 def test_founders_are_chosen_by_zone_then_by_priority_then_by_id():
+    """The initial voters are spread over the zones. Within a zone, the higher priority wins, then the lower node id."""
+    # Node id: (zone, priority).
     places = {"b": ("", 1), "c": ("x", 1), "d": ("x", 2), "e": ("y", 1), "f": ("y", 1), "g": ("x", 2)}
     assert proposed_founders(newcomer(), places) == "ade"
 
 
 def test_a_node_leaves_the_founding_to_better_ones_but_not_for_ever():
+    """A node lets nodes with a higher priority create the cluster. If they haven't done so after `DEFERRED_ROUNDS`
+    rounds, it makes a proposal itself.
+    """
     node = newcomer()
     places = dict.fromkeys("bcd", ("", 2))
     assert [proposed_founders(node, places) for _ in range(DEFERRED_ROUNDS + 1)] == [None] * DEFERRED_ROUNDS + ["abc"]

@@ -25,28 +25,33 @@ MEMBERS = st.lists(
 
 
 def successor(members, leader):
+    """Return the leader's choice of a successor, or None if it keeps the leadership."""
     return choose(members[leader], {address: each for address, each in members.items() if address != leader})
 
 
 @given(MEMBERS)
 def test_leadership_comes_to_rest(members):
-    """While delays stay the same, no member gets leadership twice, even without the rests that prevent flapping. It
-    ends with a tie-breaker only if all are tie-breakers."""
-    led = ["n0"]
-    while (chosen := successor(members, led[-1])) is not None:
-        assert chosen.address not in led
-        led.append(chosen.address)
-    assert members[led[-1]].priority or not any(each.priority for each in members.values())
+    """While delays stay the same, handovers end, and no member becomes the leader twice, even without the pauses that
+    prevent flapping. The last leader has priority 0 only if all members have.
+    """
+    leaders = ["n0"]
+    while (chosen := successor(members, leaders[-1])) is not None:
+        assert chosen.address not in leaders
+        leaders.append(chosen.address)
+    assert members[leaders[-1]].priority or not any(each.priority for each in members.values())
 
 
 def test_a_slow_leader_prefers_the_highest_priority_among_the_fast():
-    """The tie-breaker is the fastest, and the highest priority is as slow as the leader."""
+    """A slow leader hands over to the fast member with the highest priority. It passes over the fastest member, which
+    is a tie-breaker (priority 0), and a member with a higher priority that is as slow as itself.
+    """
+    # (priority, delay).
     pairs = {"leader": (1, 0.3), "tie-breaker": (0, 0.0), "slow": (9, 0.3), "fast": (1, 0.001), "better": (2, 0.002)}
     members = {name: Fitness(*pair, True, 4, 0) for name, pair in pairs.items()}
     assert successor(members, "leader") == Choice("better", Reason.SLOW)
 
 
-def play(situation):
+def transfers_in(situation):
     """Return at which seconds the leader begins a transfer, to whom, and why."""
     conditions = Conditions()
     transfers = {}
@@ -73,5 +78,7 @@ def play(situation):
 
 @pytest.mark.parametrize("situation", SITUATIONS, ids=lambda situation: situation.name)
 def test_the_verdicts(situation):
-    """Each transfer of the table in `handover_situations` comes at its time and for its reason, and no other does."""
-    assert play(situation) == situation.transfers
+    """In each situation of `handover_situations`, the leader transfers leadership exactly at the expected times, to the
+    expected members and for the expected reasons.
+    """
+    assert transfers_in(situation) == situation.transfers

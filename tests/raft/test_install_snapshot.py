@@ -126,11 +126,11 @@ class Follower:
 @contextmanager
 def follower(path: Path) -> Iterator[Follower]:
     background = Workers("replidict snapshot", 1)
-    one = Follower(path, background)
+    node = Follower(path, background)
     try:
-        yield one
+        yield node
     finally:
-        one.close()
+        node.close()
         background.close()
         background.join()
 
@@ -142,22 +142,24 @@ class Source:
         self.made: list[snapshot.Snapshot] = []
         self.contents: list[dict[Any, Any]] = []
         for number in range(2):
-            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as one:
-                one.perform(*[put(f"k{each}", f"{number} {'x' * 200}") for each in range(100 + number)])
-                content = one.content()
-            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as one:
-                self.made.append(snapshot.create(one.store.file.uri, root / f"snapshot{number}"))
+            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
+                leader.perform(*[put(f"k{each}", f"{number} {'x' * 200}") for each in range(100 + number)])
+                content = leader.content()
+            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
+                self.made.append(snapshot.create(leader.store.file.uri, root / f"snapshot{number}"))
                 self.contents.append(content)
 
     def chunks(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotChunk]:
         """Return the chunks of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
-        made = self.made[number]
-        data = data or made.path.read_bytes()
-        index = made.index + ahead
+        original = self.made[number]
+        data = data or original.path.read_bytes()
+        index = original.index + ahead
         name = f"snapshot {number}"
         return [
-            SnapshotChunk(term, index, made.term, name, made.size, made.sha256, start, data[start : start + CHUNK])
-            for start in range(0, made.size, CHUNK)
+            SnapshotChunk(
+                term, index, original.term, name, original.size, original.sha256, start, data[start : start + CHUNK]
+            )
+            for start in range(0, original.size, CHUNK)
         ]
 
 
@@ -175,116 +177,124 @@ def replies(answers: list[Any]) -> list[SnapshotReply]:
 
 
 def test_chunks_in_order_become_the_state(source: Source, tmp_path: Path) -> None:
-    """Each answer contains the offset of the next chunk. The last one is sent when the snapshot is installed and on
-    disk."""
-    with follower(tmp_path / "f") as one:
+    """A follower answers each chunk with the offset of the next. It answers the last chunk only when the snapshot is
+    installed and on disk, so the state survives a restart.
+    """
+    with follower(tmp_path / "f") as node:
         *first, last = source.chunks()
         for chunk in first:
-            (answer,) = replies(one.receive(chunk))
+            (answer,) = replies(node.receive(chunk))
             assert (answer.offset, answer.installed) == (chunk.offset + len(chunk.data), False)
-            assert one.content == {}
-        one.receive(last)
-        answer = one.settle()
+            assert node.content == {}
+        node.receive(last)
+        answer = node.settle()
         assert answer.installed and answer.last_index == source.made[0].index
-        assert one.content == source.contents[0]
-        assert one.engine.state.commit_index == one.engine.state.last_applied == source.made[0].index
+        assert node.content == source.contents[0]
+        assert node.engine.state.commit_index == node.engine.state.last_applied == source.made[0].index
         assert not (tmp_path / "f" / "incoming.snapshot").exists()
-    with follower(tmp_path / "f") as again:
-        assert again.content == source.contents[0]
+    with follower(tmp_path / "f") as restarted:
+        assert restarted.content == source.contents[0]
 
 
 def test_chunks_repeated_and_out_of_order(source: Source, tmp_path: Path) -> None:
     """A repeated or early chunk changes nothing: the follower asks for the same offset again."""
-    with follower(tmp_path / "f") as one:
+    with follower(tmp_path / "f") as node:
         chunks = source.chunks()
         for number, chunk in enumerate(chunks[:-2]):
-            one.receive(chunk)
+            node.receive(chunk)
             for wrong in (chunks[0], chunk, chunks[number + 2]):
-                (answer,) = replies(one.receive(wrong))
+                (answer,) = replies(node.receive(wrong))
                 assert answer.offset == chunk.offset + len(chunk.data)
-        one.receive(chunks[-2])
-        one.receive(chunks[-1])
-        one.receive(chunks[-1])
-        assert one.settle().installed
-        assert one.content == source.contents[0]
+        node.receive(chunks[-2])
+        node.receive(chunks[-1])
+        node.receive(chunks[-1])
+        assert node.settle().installed
+        assert node.content == source.contents[0]
 
 
 def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> None:
-    """After a restart in the middle, the follower asks for the snapshot from the beginning. Then another one replaces
-    it."""
-    with follower(tmp_path / "f") as one:
+    """A follower that restarts during a transfer asks for the snapshot from the beginning. If the leader then switches
+    to another snapshot, the follower installs that one.
+    """
+    with follower(tmp_path / "f") as node:
         for chunk in source.chunks()[:2]:
-            one.receive(chunk)
-    with follower(tmp_path / "f") as one:
-        (answer,) = replies(one.receive(source.chunks()[2]))
+            node.receive(chunk)
+    with follower(tmp_path / "f") as node:
+        (answer,) = replies(node.receive(source.chunks()[2]))
         assert (answer.offset, answer.installed) == (0, False)
-        one.receive(source.chunks()[0])
-        assert one.get(source.chunks(1)).installed
-        assert one.content == source.contents[1]
+        node.receive(source.chunks()[0])
+        assert node.get(source.chunks(1)).installed
+        assert node.content == source.contents[1]
 
 
 def test_a_half_received_snapshot_is_dropped_once_the_log_covers_it(source: Source, tmp_path: Path) -> None:
-    """That happens if the next leader still has the entries which the snapshot was to replace."""
+    """A follower deletes a partly received snapshot once it has committed the same entries from the log. That can
+    happen if a new leader still has those entries.
+    """
     last = source.made[0].index
     entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
-    with follower(tmp_path / "f") as one:
-        one.receive(source.chunks()[0])
-        one.receive(AppendEntries(1, 0, 0, last - 1, entries))
-        one.node.step()
-        assert one.engine.snapshots.under_way
-        one.receive(AppendEntries(1, last, 1, last, []))
-        one.node.step()
-        assert not one.engine.snapshots.under_way
+    with follower(tmp_path / "f") as node:
+        node.receive(source.chunks()[0])
+        node.receive(AppendEntries(1, 0, 0, last - 1, entries))
+        node.node.step()
+        assert node.engine.snapshots.under_way
+        node.receive(AppendEntries(1, last, 1, last, []))
+        node.node.step()
+        assert not node.engine.snapshots.under_way
         assert not (tmp_path / "f" / "incoming.snapshot").exists()
 
 
 def test_a_snapshot_is_not_installed_if_the_log_has_caught_up_during_its_check(source: Source, tmp_path: Path) -> None:
-    """Installing it would delete the later entries, which the leader may have committed (figure 13, rule 6)."""
+    """If the log catches up while a snapshot is being checked, the snapshot is acknowledged but not installed.
+    Installing it would delete later entries, which the leader may have committed (figure 13, rule 6).
+    """
     last = source.made[0].index + 2
     entries = [Entry(index, 1, NO_OP) for index in range(1, last + 1)]
-    with follower(tmp_path / "f") as one:
+    with follower(tmp_path / "f") as node:
         *first_chunks, last_chunk = source.chunks()
         for chunk in first_chunks:
-            one.receive(chunk)
-        one.engine.on_message("b:1", last_chunk)  # without a step, which might install the snapshot
-        one.receive(AppendEntries(1, 0, 0, 0, entries))
-        assert one.settle().installed
-        assert (one.engine.log.last_index, one.engine.snapshots.installed) == (last, 0)
+            node.receive(chunk)
+        node.engine.on_message("b:1", last_chunk)  # without a step, which might install the snapshot
+        node.receive(AppendEntries(1, 0, 0, 0, entries))
+        assert node.settle().installed
+        assert (node.engine.log.last_index, node.engine.snapshots.installed) == (last, 0)
         assert not (tmp_path / "f" / "incoming.snapshot").exists()
 
 
 def test_a_snapshot_replaces_entries_of_another_term(source: Source, tmp_path: Path) -> None:
-    """The log reaches beyond the snapshot, but its entries were never committed (figure 13, rules 6 and 7)."""
+    """A snapshot replaces a longer log whose entries are of another term and were never committed. That also holds
+    after a restart (figure 13, rules 6 and 7).
+    """
     last = source.made[0].index
     entries = [Entry(index, 2, NO_OP) for index in range(1, last + 3)]
-    with follower(tmp_path / "f") as one:
-        one.receive(AppendEntries(2, 0, 0, 0, entries))
-        assert one.get(source.chunks(term=3)).installed
-        assert (one.content, one.engine.log.last_index) == (source.contents[0], last)
-    with follower(tmp_path / "f") as again:
-        assert (again.content, again.engine.log.last_index) == (source.contents[0], last)
+    with follower(tmp_path / "f") as node:
+        node.receive(AppendEntries(2, 0, 0, 0, entries))
+        assert node.get(source.chunks(term=3)).installed
+        assert (node.content, node.engine.log.last_index) == (source.contents[0], last)
+    with follower(tmp_path / "f") as restarted:
+        assert (restarted.content, restarted.engine.log.last_index) == (source.contents[0], last)
 
 
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
     """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
     (E6)."""
-    with follower(tmp_path / "f") as one:
-        assert one.get(source.chunks(1)).installed
-        index = one.engine.state.last_applied
+    with follower(tmp_path / "f") as node:
+        assert node.get(source.chunks(1)).installed
+        index = node.engine.state.last_applied
         for number in (1, 0):
             for chunk in source.chunks(number):
-                (answer,) = replies(one.receive(chunk))
+                (answer,) = replies(node.receive(chunk))
                 assert answer.installed
-            assert (one.content, one.engine.state.last_applied) == (source.contents[1], index)
-        assert one.engine.snapshots.installed == 1
+            assert (node.content, node.engine.state.last_applied) == (source.contents[1], index)
+        assert node.engine.snapshots.installed == 1
 
 
 @pytest.mark.parametrize("kind", ["flipped", "short", "foreign", "wrong index"])
 def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind: str) -> None:
     """A damaged snapshot is neither installed nor acknowledged. An intact one that follows is installed (E5)."""
     rng = random.Random(3)
-    with follower(tmp_path / "f") as one:
-        one.receive(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
+    with follower(tmp_path / "f") as node:
+        node.receive(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
         for _ in range(10 if kind == "flipped" else 1):
             data = bytearray(source.made[0].path.read_bytes())
             if kind == "flipped":
@@ -293,11 +303,11 @@ def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind:
                 data[-CHUNK:] = bytes(CHUNK)
             elif kind == "foreign":
                 data[:] = rng.randbytes(len(data))
-            answer = one.get(source.chunks(data=bytes(data), ahead=kind == "wrong index"))
+            answer = node.get(source.chunks(data=bytes(data), ahead=kind == "wrong index"))
             assert (answer.installed, answer.offset) == (False, 0)
-            assert one.content == {} and one.engine.log.last_index == 1
-        assert one.get(source.chunks()).installed
-        assert one.content == source.contents[0]
+            assert node.content == {} and node.engine.log.last_index == 1
+        assert node.get(source.chunks()).installed
+        assert node.content == source.contents[0]
 
 
 CHANGE_A_VALUE = "UPDATE state SET value = x'01' WHERE position = 7"
@@ -307,17 +317,17 @@ CHANGE_A_VALUE = "UPDATE state SET value = x'01' WHERE position = 7"
     "statement", [CHANGE_A_VALUE, "DELETE FROM state WHERE position = 7", "UPDATE session SET number = number + 1"]
 )
 def test_damage_from_the_leaders_file_is_not_installed(source: Source, tmp_path: Path, statement: str) -> None:
-    """The follower checks every row, even if the file is exactly the one that the leader sent."""
+    """A follower refuses a snapshot with a damaged row, even if the file's hash is the one that the leader sent."""
     path = Path(shutil.copy(source.made[0].path, tmp_path / "damaged"))
     execute(path, statement)
     damaged = copy(source)
     damaged.made = [replace(source.made[0], path=path, sha256=hashlib.sha256(path.read_bytes()).digest())]
-    with follower(tmp_path / "f") as one:
-        assert not one.get(damaged.chunks()).installed
-        assert one.content == {}
-        assert one.get(source.chunks()).installed
-    with follower(tmp_path / "f") as again:
-        assert again.content == source.contents[0]
+    with follower(tmp_path / "f") as node:
+        assert not node.get(damaged.chunks()).installed
+        assert node.content == {}
+        assert node.get(source.chunks()).installed
+    with follower(tmp_path / "f") as restarted:
+        assert restarted.content == source.contents[0]
 
 
 @pytest.mark.parametrize("when", ["before the check", "during the check", "after the check"])
@@ -351,12 +361,12 @@ def test_damage_on_the_followers_disk_is_never_read(
 
     monkeypatch.setattr(snapshot, "load", load)
     monkeypatch.setattr(snapshot, "load_state", load_state)
-    with follower(tmp_path / "f") as one:
-        installed = one.get(source.chunks()).installed
+    with follower(tmp_path / "f") as node:
+        installed = node.get(source.chunks()).installed
         assert installed == (when == "after the check")
-        assert one.content == (source.contents[0] if installed else {})
+        assert node.content == (source.contents[0] if installed else {})
         if installed:
-            passed_on = snapshot.create(one.engine.store.file.uri, tmp_path / "passed on", checked=False)
+            passed_on = snapshot.create(node.engine.store.file.uri, tmp_path / "passed on", checked=False)
             with pytest.raises(StorageError, match="checksum of state row"):
                 real_load(passed_on.path)
 
@@ -401,8 +411,9 @@ def test_rows_are_read_once_and_without_pauses(tmp_path: Path, monkeypatch: pyte
 
 
 def test_a_leader_with_a_damaged_file_stops(tmp_path: Path) -> None:
-    """The follower discards the leader's snapshot. The leader then finds the damage and stops, and the follower gets an
-    intact snapshot from the next leader."""
+    """If the leader's database is damaged, the follower discards its snapshot. The leader then finds the damage and
+    stops, and the follower gets an intact snapshot from the next leader.
+    """
     with follower_far_behind(tmp_path) as (leader, catch_up):
         node = node_of(leader)
         node.call_and_wait(lambda: node.store.file.db.execute(CHANGE_A_VALUE).close())
@@ -419,17 +430,17 @@ def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(
     checks = []
 
     def create(uri: str, target: Path, *, checked: bool) -> snapshot.Snapshot:
-        made = real_create(uri, target, checked=checked)
+        created = real_create(uri, target, checked=checked)
         checks.append(checked)
         if len(checks) <= 2:
             execute(target, CHANGE_A_VALUE)
-        return made
+        return created
 
     with follower_far_behind(tmp_path) as (leader, catch_up):
         monkeypatch.setattr(snapshot, "create", create)
         catch_up()
-        assert checks == [False, True, True]
-        leader["k"] = 1
+        assert checks == [False, True, True]  # after the first refusal, the leader checks each snapshot that it creates
+        leader["k"] = 1  # the leader still accepts writes
 
 
 @pytest.mark.parametrize("when", ["written", "checked", "installed"])
@@ -442,11 +453,11 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
         with no_descriptor_left() if when == "checked" else nullcontext():
             return real_load(path, *rest)
 
-    with follower(tmp_path / "f") as one:
+    with follower(tmp_path / "f") as node:
         chunks = source.chunks()
         if when == "written":
             with no_descriptor_left():
-                assert replies(one.receive(chunks[0])) == replies(one.receive(chunks[1])) == [], (
+                assert replies(node.receive(chunks[0])) == replies(node.receive(chunks[1])) == [], (
                     "the leader need not hurry"
                 )
         else:
@@ -454,62 +465,65 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
             with monkeypatch.context() as patched:
                 patched.setattr(snapshot, "load", load)
                 for chunk in chunks[:-1]:
-                    one.receive(chunk)
-                one.engine.on_message("b:1", chunks[-1])
-            incoming = one.engine.snapshots._incoming
+                    node.receive(chunk)
+                node.engine.on_message("b:1", chunks[-1])
+            incoming = node.engine.snapshots._incoming
             assert incoming is not None and incoming.checking is not None
             assert (incoming.checking.exception() is None) == (when == "installed")
-            one.sent.clear()
+            node.sent.clear()
             with no_descriptor_left():
-                one.node.step()
-        answer = one.settle()
+                node.node.step()
+        answer = node.settle()
         assert (answer.installed, answer.offset) == (False, 0)
-        assert one.get(source.chunks()).installed
-        assert one.content == source.contents[0]
+        assert node.get(source.chunks()).installed
+        assert node.content == source.contents[0]
 
 
 def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Snapshots leave the free space on the disk that a node needs to go on. Until there is more, a leader creates no
-    snapshot, and a follower accepts none."""
+    """Snapshots never use the disk space that a node reserves for itself. While the disk is that full, a leader creates
+    no snapshot, and a follower accepts none.
+    """
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
     free = disk_space.RESERVE - 1
-    with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as one:
+    with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as node:
         with monkeypatch.context() as patched:
             patched.setattr(disk_space, "reserve_of", lambda folder: (free, disk_space.RESERVE))
             with pytest.raises(ReplidictError, match="the node reserves 8 MiB"):
                 snapshot.create(leader.store.file.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()
-            free += 2 * source.made[0].size
-            assert replies(one.receive(source.chunks()[0])) == []
-        assert not one.settle().installed
-        assert one.get(source.chunks()).installed
+            free += 2 * source.made[0].size  # still too little for the follower to receive and install the snapshot
+            assert replies(node.receive(source.chunks()[0])) == []
+
+        # There is space again. The follower asks for the snapshot anew, and installs it.
+        assert not node.settle().installed
+        assert node.get(source.chunks()).installed
 
 
 def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) -> None:
     """A chunk with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
-    with follower(tmp_path / "f") as one:
-        one.receive(AppendEntries(5, 0, 0, 0, []))
+    with follower(tmp_path / "f") as node:
+        node.receive(AppendEntries(5, 0, 0, 0, []))
         for chunk in source.chunks(term=4):
-            (answer,) = replies(one.receive(chunk))
+            (answer,) = replies(node.receive(chunk))
             assert (answer.term, answer.installed) == (5, False)
-        assert one.content == {}
+        assert node.content == {}
 
 
 def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> None:
     """Entries after the snapshot are accepted. A log that contains the snapshot's last entry is kept (figure 13, rules
     6 and 7)."""
-    made = source.made[0]
-    with follower(tmp_path / "f") as one:
-        one.get(source.chunks())
-        following = [Entry(made.index + number, 1, NO_OP) for number in (1, 2, 3)]
-        answers = one.receive(AppendEntries(1, made.index, made.term, made.index, following))
+    installed = source.made[0]
+    with follower(tmp_path / "f") as node:
+        node.get(source.chunks())
+        following = [Entry(installed.index + number, 1, NO_OP) for number in (1, 2, 3)]
+        answers = node.receive(AppendEntries(1, installed.index, installed.term, installed.index, following))
         (reply,) = [each for each in answers if isinstance(each, AppendReply)]
-        assert (reply.success, reply.match_index) == (True, made.index + 3)
+        assert (reply.success, reply.match_index) == (True, installed.index + 3)
         for chunk in source.chunks():
-            one.receive(chunk)
-        assert one.engine.log.last_index == made.index + 3, "the entries after it may be committed by now"
-    with follower(tmp_path / "f") as again:
-        assert again.engine.log.last_index == made.index + 3
+            node.receive(chunk)
+        assert node.engine.log.last_index == installed.index + 3, "the entries after it may be committed by now"
+    with follower(tmp_path / "f") as restarted:
+        assert restarted.engine.log.last_index == installed.index + 3
 
 
 @pytest.mark.slow
@@ -540,18 +554,21 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         follower.start()
         assert leader.node is not None
         assert follower.node is not None
-        ahead = leader.node.engine
-        behind = follower.node.engine
-        write_for(10, lambda: (incoming := behind.snapshots._incoming) is not None and incoming.checking is not None)
+        leader_engine = leader.node.engine
+        follower_engine = follower.node.engine
+        # Write until the follower is checking the snapshot, then cut its messages to the leader for `silent` seconds.
+        write_for(
+            10, lambda: (incoming := follower_engine.snapshots._incoming) is not None and incoming.checking is not None
+        )
         to_leader = [(follower.address, leader.address)]
         cluster.network.block(to_leader)
         write_for(silent)
         cluster.network.unblock(to_leader)
         write_for(6)
-        assert behind.snapshots.installed == 1
-        assert ahead.state.last_applied - behind.state.last_applied < 20
-        write_for(2, lambda: len(ahead.log) < 50)  # the log is compacted in steps
-        assert len(ahead.log) < 50
+        assert follower_engine.snapshots.installed == 1
+        assert leader_engine.state.last_applied - follower_engine.state.last_applied < 20
+        write_for(2, lambda: len(leader_engine.log) < 50)  # the log is compacted in steps
+        assert len(leader_engine.log) < 50
 
 
 @pytest.mark.mostly_slow
@@ -587,5 +604,7 @@ def test_a_follower_without_room_does_not_fill_the_leaders_disk(
             assert follower.node is not None
             assert leader.node.engine.snapshots.under_way
             assert leader.node.engine.log.bytes < 400_000
+
+        # The follower has disk space again.
         cluster.loop.run_until(cluster.loop.now + 3 * install_snapshot.RETRY_PAUSE)
         assert follower.node.engine.state.last_applied == leader.node.engine.state.last_applied

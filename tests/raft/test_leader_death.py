@@ -14,6 +14,7 @@ hold a lease."""
 
 
 def see(a: Parts, *seen: str) -> None:
+    """Report these connection events to node `a`. See `Seen` for their format."""
     for each in seen:
         what, name = each.rsplit(" ", 1)
         peer = a.peer(name.rstrip("?"))
@@ -77,7 +78,7 @@ def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: 
     vote or pre-vote."""
     with a_node("11", term=5) as a:
         see(a, "led by b", *seen)
-        asked = 7
+        asked = 7  # the term of the election; the voter is in term 6
         request = RequestVote(asked - pre, 2, 1, pre)
         (reply,) = a.receive(a.elections.on_request_vote, "c", request)
         assert isinstance(reply, VoteReply) and (reply.granted, reply.asked) == (granted, asked)
@@ -101,7 +102,8 @@ def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
 @pytest.mark.parametrize(("dead_for", "waits"), [(0.0, OPTIONS.heartbeat), (1.0, TIMEOUT)])
 def test_a_split_vote_is_soon_repeated(dead_for: float, waits: float) -> None:
     """A node that has seen the leader's crash, but was not elected, tries again after one or two heartbeat intervals.
-    After an election timeout without success it waits as long as usual, because votes may take that long here."""
+    Once the leader has been dead for an election timeout, it waits as long as usual, because votes may be that slow.
+    """
     with a_node("11", term=5) as a:
         see(a, "led by b", "closed b", "refused b")
         a.now += dead_for * TIMEOUT

@@ -42,16 +42,17 @@ def appended(term: int, log: str, after: int, commit: int = 0) -> AppendEntries:
 def test_append_entries(
     log: str, term: int, leader: tuple[int, str], after: int, becomes: str, success: bool, match: int
 ) -> None:
-    """A follower gets the entries after the first `after` ones of a leader's log. What it acknowledges is on its disk.
-    If it refuses, it says where the logs may agree."""
-    leads, leaders_log = leader
+    """A follower with `log` receives the leader's entries that follow index `after` (each digit is an entry's term).
+    What it acknowledges is on its disk. If it refuses, it says where the logs may agree.
+    """
+    leaders_term, leaders_log = leader
     with a_node(log, term=term) as a:
-        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(leads, leaders_log, after))
+        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(leaders_term, leaders_log, after))
         assert isinstance(reply, AppendReply)
-        assert (reply.term, reply.success, reply.match_index) == (max(term, leads), success, match)
+        assert (reply.term, reply.success, reply.match_index) == (max(term, leaders_term), success, match)
         assert a.terms == becomes
         assert a.state.log.durable_index == len(becomes)
-        assert a.state.leader == ("b:1" if leads >= term else None)
+        assert a.state.leader == ("b:1" if leaders_term >= term else None)
 
 
 @pytest.mark.parametrize(
@@ -81,8 +82,9 @@ def test_commit_to(sender: str, term: int, committed: int) -> None:
 
 
 def test_what_matched_the_last_leader_is_not_committed_for_the_next() -> None:
-    """The next leader may have other entries at the same indices. Its commit index counts only for those that it has
-    compared."""
+    """A follower does not apply a new leader's commit index to entries that came from the previous leader. They may
+    differ from the new leader's, so only entries that the new leader has compared are committed.
+    """
     with a_node("11") as a:
         a.receive(a.follower.on_append_entries, "b", appended(2, "1122", 2))
         a.elections.follow(a.peer("c"), 3)
@@ -119,7 +121,7 @@ def test_two_leaders_of_a_term_stop_each_other() -> None:
             a.receive(a.follower.on_append_entries, "b", appended(2, "11", 2))
 
 
-def bring_into_line(leader: Parts, follower: Parts) -> None:
+def replicate_whole_log(leader: Parts, follower: Parts) -> None:
     """Deliver messages until the follower has the leader's whole log."""
     messages = 0
     while follower.terms != leader.terms or leader.peer("b").progress.match_index < len(leader.terms):
@@ -137,14 +139,15 @@ def bring_into_line(leader: Parts, follower: Parts) -> None:
 
 @pytest.mark.parametrize("log", ["111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"])
 def test_figure_7(log: str) -> None:
-    """Whatever the followers (a) to (f) lack or have in addition, the leader of term 8 makes their logs equal to its
-    own. That takes no more than one message per term, and one for the missing entries."""
+    """The leader of term 8 makes the log of each follower in figure 7 of the Raft paper equal to its own, whether it
+    has missing or extra entries. That takes at most one message per term, and one for the missing entries.
+    """
     with (
         a_node(FIGURE_7, term=7) as leader,
         a_node(log, term=7) as follower,
     ):
         leader.lead()
-        bring_into_line(leader, follower)
+        replicate_whole_log(leader, follower)
         assert follower.terms == leader.terms == FIGURE_7 + "8"
 
 
@@ -156,7 +159,7 @@ def test_a_follower_that_lost_what_it_acknowledged_gets_it_again(caplog: pytest.
         for log in (FIGURE_7, FIGURE_7[:4]):
             leader.peer("b").reconnected()
             with a_node(log, term=8) as follower:
-                bring_into_line(leader, follower)
+                replicate_whole_log(leader, follower)
         assert "lacks entries that it had acknowledged, up to 11" in caplog.text
 
 
@@ -228,7 +231,9 @@ def test_commit_rule(log: str, durable: int, match: dict[str, int], committed: i
     ("voters", "followers", "committed"), [("ab", "", 0), ("ab", "b", 2), ("abcd", "b", 0), ("abcd", "bc", 2)]
 )
 def test_half_of_the_voters_commit_nothing(voters: str, followers: str, committed: int) -> None:
-    """The leader and these followers have the entry. With an even number of voters, two halves need not overlap."""
+    """Exactly half of the voters is not enough to commit an entry. `followers` are those that have the entry, besides
+    the leader.
+    """
     with a_node("1", voters=voters) as a:
         a.lead()
         a.outbox.commit_and_send()
@@ -238,7 +243,9 @@ def test_half_of_the_voters_commit_nothing(voters: str, followers: str, committe
 
 
 def test_a_leader_does_not_count_acknowledgements_from_its_previous_term() -> None:
-    """Another leader has replaced the acknowledged entries, so the same indices now stand for other ones (figure 2)."""
+    """A re-elected leader forgets what followers acknowledged in its previous term. Another leader has replaced those
+    entries meanwhile, so the same indices now stand for other entries (figure 2).
+    """
     with a_node("1", voters="abcde") as a:
         a.lead()
         for _ in range(3):
@@ -254,8 +261,9 @@ def test_a_leader_does_not_count_acknowledgements_from_its_previous_term() -> No
 
 
 def test_rounds_in_turn() -> None:
-    """A node that answers a round has also answered all earlier ones. Answers to rounds that never began, or from an
-    earlier leadership, don't count."""
+    """A round is confirmed once a majority has answered it or a later round. Answers to rounds that never began, or
+    from before a reset, don't count.
+    """
     with a_node(voters="abcde") as a:
         rounds = QuorumRounds(a.state)
         times = {rounds.begin(float(time)): float(time) for time in (10, 20, 30)}
@@ -267,6 +275,8 @@ def test_rounds_in_turn() -> None:
         assert (rounds.confirmed, rounds.confirmed_at) == (second, 20.0)
         rounds.answer(a.peer("c"), first)
         assert rounds.answered.get(a.peer("c"), 0) == second
+
+        # After a reset, the leader and one follower are no majority of five.
         rounds.reset()
         assert (rounds.confirmed_at, rounds.answered.get(a.peer("b"), 0)) == (float("-inf"), 0)
         fourth = rounds.begin(40.0)
@@ -297,13 +307,16 @@ def test_heartbeats_keep_the_leader_in_office() -> None:
 
 @pytest.mark.parametrize("attentive", [False, True])
 def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
-    """A follower says whether a watcher or a lock request is waiting there. If so, the leader tells it of a commit at
-    once."""
+    """A follower's reply says whether a watcher or a lock request is waiting on it (`attentive`). The leader tells such
+    a follower of a commit at once, and no other.
+    """
     with a_node("1") as a:
         a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
         a.state.listener.waiting = attentive
         (reply,) = a.receive(a.follower.on_append_entries, "b", appended(1, "111", 2))
         assert isinstance(reply, AppendReply) and reply.attentive == attentive
+
+    # The leader's side.
     with a_node("1") as a:
         a.lead()
         a.outbox.commit_and_send()
@@ -317,8 +330,9 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
 
 
 def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
-    """If the leader was busy for long, it gives the queued writes a moment to carry the commit index. Otherwise they
-    would wait a second time, while the followers apply the same slow entry."""
+    """After a slow step, the leader waits `COMMIT_DELAY` before it sends the commit index alone, so that queued writes
+    can carry it. Otherwise those writes would wait a second time, while the followers apply the same slow entry.
+    """
     with a_node("1") as a:
         a.lead()
         a.outbox.commit_and_send()
@@ -333,8 +347,9 @@ def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
 
 
 def test_a_command_too_large_for_a_message_is_not_appended() -> None:
-    """A command that is too large for a message could never be sent, nor anything after it. An empty batch with the
-    same number takes its place, whether a follower or this node proposed the command."""
+    """A batch that is too large for a message is replaced by an empty one with the same number, and any other such
+    command by a no-op. Otherwise it would block replication forever. This holds for local and forwarded commands.
+    """
     large = cmd.encode(cmd.Batch(7, 3, 2, [cmd.Put(b"k", bytes(OPTIONS.max_frame_bytes - 200))]))
     small = cmd.encode(cmd.Batch(7, 3, 2, [cmd.Put(b"k", b"v")]))
     no_session = cmd.encode(cmd.OpenSession(bytes(OPTIONS.max_frame_bytes)))

@@ -57,7 +57,7 @@ def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: st
         a.state.store.member.set_first_seen({"b:1": "id of b"})
         ((answer, text),) = ask(a, change)
         assert answer == verdict and why in text
-        assert a.state.log.last_index == 3
+        assert a.state.log.last_index == 3  # as before the request
 
 
 @pytest.mark.parametrize(
@@ -72,9 +72,9 @@ def test_a_change_is_in_force_at_once_and_done_when_committed(change: Change, vo
     """A configuration is in force as soon as it is in the log (4.1). The caller is answered when it is committed."""
     with a_leader() as a:
         replies = ask(a, change)
-        now = members(4, voters, learners)
-        assert (a.state.members.voters, a.state.members.learners) == (now.voters, now.learners)
-        assert set(a.state.peers) == {"b:1", "c:1"} | now.learners, "whom it lets go is listened to until then"
+        expected = members(4, voters, learners)
+        assert (a.state.members.voters, a.state.members.learners) == (expected.voters, expected.learners)
+        assert set(a.state.peers) == {"b:1", "c:1"} | expected.learners, "whom it lets go is listened to until then"
         a.reconfiguration.settle()
         assert replies == []
         a.outbox.commit_and_send()
@@ -203,13 +203,15 @@ def test_a_follower_asks_the_leader() -> None:
         reply = MembersReply(5, third.request_id, {"a:1": (3, 0.0)})
         a.receive(a.outbox.on_reply, "b", reply)
         assert (replies, progress, lost) == ([("done", "")], [reply], [])
+
+        # The connection to the leader is replaced, so the unanswered request fails.
         a.peer("b").connections += 1
         a.outbox.take_lost()
         assert lost == [("lost", "the leader was lost")]
 
 
 def test_a_follower_is_asked() -> None:
-    """A node that is not the leader says so at once."""
+    """A node that is not the leader immediately refuses a request to change the members or to report their progress."""
     with a_node(term=5) as a:
         request = ChangeRequest(5, 7, AddMember("d:1", True))
         replies = a.receive(a.reconfiguration.on_change_request, "b", request)
@@ -223,25 +225,27 @@ def test_a_follower_is_asked() -> None:
 def test_configurations_in_a_log() -> None:
     """The last configuration in the log is in force. Members that it removes are still heard until it is committed. If
     it is truncated, the previous one is in force again."""
-    known = Configurations(members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")])
-    assert known.current == members(5, "ab", "d")
-    assert known.addresses == {"a:1", "b:1", "c:1", "d:1"}
-    assert known.committed(4) == members(3, "abc", "d")
-    assert known.cut(5) and known.current == members(3, "abc", "d")
-    assert not known.cut(4)
-    assert known.applied(2) is None
-    assert known.applied(4) == members(3, "abc", "d")
-    assert known.addresses == {"a:1", "b:1", "c:1", "d:1"}
-    assert not known.note([entry(2, "a")]), "one that is older than what is known changes nothing"
+    configurations = Configurations(
+        members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")]
+    )
+    assert configurations.current == members(5, "ab", "d")
+    assert configurations.addresses == {"a:1", "b:1", "c:1", "d:1"}
+    assert configurations.committed(4) == members(3, "abc", "d")
+    assert configurations.cut(5) and configurations.current == members(3, "abc", "d")
+    assert not configurations.cut(4)
+    assert configurations.applied(2) is None
+    assert configurations.applied(4) == members(3, "abc", "d")
+    assert configurations.addresses == {"a:1", "b:1", "c:1", "d:1"}
+    assert not configurations.note([entry(2, "a")]), "one that is older than what is known changes nothing"
 
 
 def test_a_committed_configuration_is_adopted() -> None:
     """A configuration that other nodes know to be committed is adopted, if it is later than the last one that this node
     knows to be committed."""
-    known = Configurations(members(3, "abc"), [entry(5, "abcd"), entry(9, "abcde")])
-    assert not known.adopt(members(2, "ab"), 4)
-    assert known.adopt(members(7, "bcd"), 4)
-    assert known.committed(4) == members(7, "bcd") and known.current == members(9, "abcde")
+    configurations = Configurations(members(3, "abc"), [entry(5, "abcd"), entry(9, "abcde")])
+    assert not configurations.adopt(members(2, "ab"), 4)
+    assert configurations.adopt(members(7, "bcd"), 4)
+    assert configurations.committed(4) == members(7, "bcd") and configurations.current == members(9, "abcde")
 
 
 @pytest.mark.parametrize(

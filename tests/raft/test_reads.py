@@ -24,7 +24,7 @@ from tests.support.raft_parts import TIMEOUT, Parts, a_node
 Answers = list[int | None]
 
 
-def leading(a: Parts, committed: bool = True) -> None:
+def make_leader(a: Parts, committed: bool = True) -> None:
     """Make the node a leader with the first entry of its term on its disk. The entry is committed, unless `committed`
     is false."""
     a.lead()
@@ -47,7 +47,7 @@ def test_a_round_for_each_read() -> None:
     """The leader answers with its commit index once a majority has confirmed a round that began after the read arrived.
     One round serves all reads that arrived before it (6.4, steps 2 and 3)."""
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         first: Answers = []
         a.read_index.ask(first.append)
         second = read(a)
@@ -62,7 +62,7 @@ def test_a_round_for_each_read() -> None:
 def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
     """A new leader doesn't know yet what is committed, so it can't answer (6.4, step 1)."""
     with a_node("11") as a:
-        leading(a, committed=False)
+        make_leader(a, committed=False)
         assert read(a) == [None]
 
 
@@ -78,7 +78,7 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
 def test_leader_confirmed(message: LeaderConfirmed, answers: Answers) -> None:
     """Only an answer in the leader's own term confirms the round. If the term is higher, waiting reads fail."""
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         waiting = read(a)
         a.receive(a.read_index.on_leader_confirmed, "b", message)
         a.read_index.tick()
@@ -89,7 +89,7 @@ def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
     """Messages can be lost with a connection, so the round is sent again every heartbeat interval to nodes that have
     not answered."""
     with a_node("11", voters="abcde") as a:
-        leading(a)
+        make_leader(a)
         read(a)
         a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         a.network.sent.clear()
@@ -101,12 +101,14 @@ def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
 
 
 def test_the_quickest_are_asked_first() -> None:
-    """A round goes to the nodes that confirmed the last one. The others are asked if these are late, and once per
-    heartbeat interval. So the leader does not wait for a slow node, and notices a quicker one."""
+    """The leader sends a confirmation round only to the followers that confirmed the previous one. It asks all
+    followers if those are late, and also once per heartbeat interval, so that it notices a quicker one.
+    """
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
 
         def asked() -> str:
+            """Return the names of the followers that were sent a message since the last call."""
             names = "".join(sorted(name for name, _ in a.network.sent))
             a.network.sent.clear()
             return names
@@ -115,13 +117,15 @@ def test_the_quickest_are_asked_first() -> None:
             a.receive(a.read_index.on_leader_confirmed, name, LeaderConfirmed(2, a.read_index._rounds.number))
 
         a.read_index.end_lease()
-        asked()
+        asked()  # discard earlier messages
         read(a)
         assert asked() == "bc"
         confirm("c")
         assert a.read_index.due == float("inf")
         waiting = read(a)
         assert asked() == "c"
+
+        # c is late, so both are asked. b answers first, and gets the next round alone.
         a.now += ASK_ALL_AFTER
         late = read(a)
         assert asked() == "bc"
@@ -130,6 +134,8 @@ def test_the_quickest_are_asked_first() -> None:
         read(a)
         assert asked() == "b"
         confirm("b")
+
+        # After a heartbeat interval, both are asked again.
         a.now += a.state.options.heartbeat
         read(a)
         assert asked() == "bc"
@@ -138,7 +144,7 @@ def test_the_quickest_are_asked_first() -> None:
 def test_nobody_is_asked_when_nobody_waits() -> None:
     """When a leader steps down, its waiting reads fail, and no further round is due."""
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         waiting = read(a)
         assert a.read_index.due < float("inf")
         a.elections.see_term(3)
@@ -174,7 +180,7 @@ def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None
 def test_lease(after: float, shortest: float | None, transfer: bool, answers: Answers) -> None:
     """For a while after a majority has answered, the leader answers reads without a round (6.4.1)."""
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         a.peer("c").election_timeout = (shortest or 0.0) * TIMEOUT
         a.peer("c").connections = int(shortest is not None)
         read(a)
@@ -189,9 +195,11 @@ def test_lease(after: float, shortest: float | None, transfer: bool, answers: An
 
 @pytest.mark.parametrize(("after", "answers"), [(0.89, [3]), (0.91, [])])
 def test_a_lease_begins_when_the_leader_asks(after: float, answers: Answers) -> None:
-    """A voter's promise may have begun at that moment, however long its answer was on the way (6.4.1)."""
+    """The leader's lease counts from when it sent the confirmation request, not from when the answer arrived. It lasts
+    for about 0.9 election timeouts (6.4.1).
+    """
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         asked_at = a.now
         read(a)
         a.now = asked_at + 0.5 * TIMEOUT
@@ -202,7 +210,9 @@ def test_a_lease_begins_when_the_leader_asks(after: float, answers: Answers) -> 
 
 @pytest.mark.parametrize(("term", "after", "granted"), [(5, 0.9, False), (5, 1.1, True), (4, 0.0, True)])
 def test_confirming_the_leader_is_a_promise_not_to_vote(term: int, after: float, granted: bool) -> None:
-    """The leader's lease relies on it for an election timeout. A leader of an earlier term gets no promise (6.4.1)."""
+    """A follower that confirms the current leader refuses to vote for one election timeout, because the leader's lease
+    relies on that. Confirming a leader of an earlier term is no such promise (6.4.1).
+    """
     with a_node("11", term=5) as a:
         a.elections.follow(a.peer("b"), 5)
         a.now += 2 * TIMEOUT
@@ -217,7 +227,7 @@ def test_transfer(log: str, acknowledged: int, told: bool) -> None:
     """The new leader is told to start an election once it has the whole log. Commands that arrive meanwhile wait, and
     are appended if nobody has taken over within an election timeout (3.10)."""
     with a_node(log) as a:
-        leading(a, committed=False)
+        make_leader(a, committed=False)
         a.acknowledge(c=acknowledged)
         assert a.transfer.begin() and a.transfer.target
         a.transfer.tick()
@@ -236,7 +246,7 @@ def test_transfer_to_nobody() -> None:
     """A node that is not connected, or not a voter, can't take over. A follower can't transfer leadership."""
     with a_node("11") as a:
         assert not a.transfer.begin("b:1"), "it does not lead"
-        leading(a)
+        make_leader(a)
         a.peer("b").connected = False
         assert not a.transfer.begin("b:1")
         assert not a.transfer.begin("x:1")
@@ -263,7 +273,7 @@ def test_a_follower_asks_the_leader() -> None:
 
 
 def test_a_follower_is_asked() -> None:
-    """A node that is not the leader says so at once."""
+    """A node that is not the leader immediately answers a request for a read index with None."""
     with a_node("11", term=5) as a:
         replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
         assert replies == [ReadIndexReply(5, 7, None)]
@@ -271,18 +281,21 @@ def test_a_follower_is_asked() -> None:
 
 @pytest.mark.parametrize(("voters", "term", "answered"), [("abc", 2, True), ("abc", 1, False), ("abcde", 2, False)])
 def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None:
-    """A follower that asks in the leader's term thereby confirms it: of three voters, these two are a majority (rule
-    3)."""
+    """A follower's request for a read index in the leader's term also confirms the leader. With three voters that makes
+    a majority, so the leader answers at once (rule 3).
+    """
     with a_node("11", voters=voters) as a:
-        leading(a)
+        make_leader(a)
         replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
         assert replies == ([ReadIndexReply(2, 7, 3)] if answered else [])
 
 
 def test_a_learner_does_not_confirm_the_leader() -> None:
-    """Neither its request nor its answer counts: the other voters may have elected a leader without it."""
+    """Neither a learner's request nor its confirmation counts towards a majority, because the voters may have elected
+    another leader. The learner gets its read index only after a voter has confirmed.
+    """
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         a.reconfiguration.ask(AddMember("d:1", voter=False), lambda verdict, why: None)
         a.peer("d").connected = True
         assert a.receive(a.read_index.on_read_index_request, "d", ReadIndexRequest(2, 7)) == []
@@ -296,10 +309,10 @@ def test_the_answer_goes_back_by_its_connection() -> None:
     """The leader answers a follower only on the connection of the request. If the send queue is full, it answers
     later."""
     with a_node("11", voters="abcde") as a:
-        leading(a)
+        make_leader(a)
         for number, name in enumerate("bbc", 1):
             a.receive(a.read_index.on_read_index_request, name, ReadIndexRequest(2, number))
-        a.peer("c").connections += 1
+        a.peer("c").connections += 1  # c reconnects, so it gets no answer
         a.read_index.tick()
         a.receive(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1))
         a.network.sent.clear()
@@ -365,8 +378,9 @@ def test_a_full_queue_is_no_question() -> None:
     ],
 )
 def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
-    """A follower knows until when its copy is complete, by its own clock: the leader returns the follower's time stamp,
-    and says how long before it was confirmed as the leader."""
+    """A follower computes, by its own clock, the time up to which its copy is known to be complete. The leader returns
+    the follower's time stamp (`echo`), and says how long before that it was last confirmed as the leader (`age`).
+    """
     with a_node("11", committed=2) as a:
         a.now = 2.0
         a.state.last_applied = 2
@@ -378,7 +392,7 @@ def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
 def test_a_former_leader_knows_how_fresh_it_is() -> None:
     """When a leader steps down, its copy is still complete up to the last round that a majority has confirmed."""
     with a_node("11") as a:
-        leading(a)
+        make_leader(a)
         a.now = 5.0
         read(a)
         a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))

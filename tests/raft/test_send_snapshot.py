@@ -65,7 +65,9 @@ def reconnect(a: Parts) -> None:
 
 
 def test_the_chunks_make_up_the_file_and_entries_follow(a: Parts, tmp_path: Path) -> None:
-    """The follower counts as having the snapshot's entries only once it has installed it."""
+    """The leader sends the whole snapshot file in chunks, and then continues with log entries. It advances the
+    follower's match index only once the follower has installed the snapshot.
+    """
     received = chunks(a)
     first = received[0]
     while (size := sum(len(chunk.data) for chunk in received)) < first.total_bytes:
@@ -84,7 +86,7 @@ def test_the_chunks_make_up_the_file_and_entries_follow(a: Parts, tmp_path: Path
 
 
 def test_unacknowledged_chunks_are_sent_again_on_a_new_connection(a: Parts) -> None:
-    """They may have been lost with the old one."""
+    """After a reconnection, the leader resends all unacknowledged chunks, because they may have been lost."""
     a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(chunks(a)[0], offset=CHUNK))
     assert offsets(a) == [2 * CHUNK]
     reconnect(a)
@@ -93,7 +95,7 @@ def test_unacknowledged_chunks_are_sent_again_on_a_new_connection(a: Parts) -> N
 
 @pytest.mark.parametrize(("acknowledged", "wanted"), [(0, 0), (2 * CHUNK, 0), (2 * CHUNK, CHUNK)])
 def test_a_follower_that_has_lost_chunks_gets_them_again(a: Parts, acknowledged: int, wanted: int) -> None:
-    """After a restart, for instance, it asks for chunks that it had acknowledged."""
+    """If a follower asks for chunks that it had already acknowledged, as after a restart, the leader resends them."""
     first = chunks(a)[0]
     for offset in (acknowledged, wanted):
         a.receive(a.snapshots.on_snapshot_reply, "b", reply_to(first, offset=offset))
@@ -104,7 +106,7 @@ def test_a_follower_that_has_lost_chunks_gets_them_again(a: Parts, acknowledged:
     "wrong", [{"term": TERM - 1}, {"term": TERM + 1}, {"snapshot_id": "another"}, {"last_index": 99}], ids=str
 )
 def test_only_the_reply_to_this_snapshot_in_this_term_counts(a: Parts, wrong: dict[str, object]) -> None:
-    """Any other acknowledges no entry. A higher term deposes the leader."""
+    """A reply with another term, snapshot id or index acknowledges no entry. A higher term also deposes the leader."""
     reply = replace(reply_to(chunks(a)[0], installed=True), **wrong)
     a.receive(a.snapshots.on_snapshot_reply, "b", reply)
     assert a.peer("b").progress.match_index == 0
@@ -112,7 +114,9 @@ def test_only_the_reply_to_this_snapshot_in_this_term_counts(a: Parts, wrong: di
 
 
 def test_a_former_leader_deletes_its_snapshot(a: Parts, tmp_path: Path) -> None:
-    """It no longer keeps its log for the follower either, although that still lacks entries."""
+    """A leader that steps down deletes the snapshot that it was sending, and stops retaining its log for
+    the follower.
+    """
     a.elections.step_down(TERM)
     a.receive(a.follower.on_append_entries, "c", AppendEntries(3, 3, TERM, 4, [Entry(4, 3, NO_OP)]))
     a.snapshots.tick()
@@ -121,7 +125,9 @@ def test_a_former_leader_deletes_its_snapshot(a: Parts, tmp_path: Path) -> None:
 
 
 def test_a_follower_that_returns_after_its_snapshot_was_deleted_gets_a_new_one(a: Parts, tmp_path: Path) -> None:
-    """The leader keeps neither the file nor its log for a follower that stays away."""
+    """If a follower stays disconnected, the leader deletes its snapshot and stops retaining the log for it. When the
+    follower returns, the leader creates and sends a new snapshot.
+    """
     a.peer("b").on_disconnected()
     a.now += (GIVE_UP_AFTER + 1) * TIMEOUT
     step(a)
@@ -131,6 +137,6 @@ def test_a_follower_that_returns_after_its_snapshot_was_deleted_gets_a_new_one(a
     reconnect(a)
     assert offsets(a) == []
     a.receive(a.replication.on_append_reply, "b", AppendReply(TERM, False, 0))
-    for _ in range(2):
+    for _ in range(2):  # the first step creates the snapshot, and the second sends it
         step(a)
     assert offsets(a) == [0, CHUNK]

@@ -51,8 +51,8 @@ def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, la
         assert a.receive(a.elections.on_request_vote, "b", request) == [
             VoteReply(max(term, asked), granted, False, asked)
         ]
-        kept = "b:1" if granted else None if asked > term or voted_for is None else address(voted_for)
-        assert (a.state.store.member.term, a.state.store.member.voted_for) == (max(term, asked), kept)
+        expected_vote = "b:1" if granted else None if asked > term or voted_for is None else address(voted_for)
+        assert (a.state.store.member.term, a.state.store.member.voted_for) == (max(term, asked), expected_vote)
         assert not a.state.store.pending
 
 
@@ -192,7 +192,7 @@ def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: boo
 # -- a cluster that was recovered elsewhere ---------------------------------------------------------------------------
 
 
-def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
+def run_timeline(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
     """Let one election timeout pass for each character of `timeline`. At "l", node `a` hears from a leader. At every
     character but ".", `b` notifies it that its cluster was recovered elsewhere. Returns the error that the last notice
     raised, if any."""
@@ -200,7 +200,7 @@ def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
     superseded = Superseded(a.state, a.elections)
     own = a.state.store.member.identity.cluster_id
     known: dict[str, Any] = {"cluster_id": own, "node_id": "id of b", "address": "b:1", "index": 0} | other
-    word = SupersedeRequest(id=1, timeout=1, successor="new", founder="b:2", at="noon", **known)
+    notice = SupersedeRequest(id=1, timeout=1, successor="new", founder="b:2", at="noon", **known)
     refusal = ""
     for what in timeline:
         a.now += TIMEOUT
@@ -209,7 +209,7 @@ def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
         if what != ".":
             refusal = ""
             try:
-                superseded.on_notice(word)
+                superseded.on_notice(notice)
             except ReplidictError as error:
                 refusal = str(error)
     return refusal
@@ -231,7 +231,7 @@ def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str
     """A node that keeps being told that its cluster was recovered elsewhere stops after ten election timeouts without a
     leader. A node that has a leader goes on, and answers that it has one."""
     with a_node() as a:
-        reply = answer(a, tmp_path, timeline)
+        reply = run_timeline(a, tmp_path, timeline)
         assert refusal in reply and bool(refusal) == bool(reply)
 
 
@@ -241,10 +241,10 @@ def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
     with a_node() as a:
         a.lead()
         a.now += 20 * TIMEOUT
-        assert "the old cluster lives" in answer(a, tmp_path, "t")
+        assert "the old cluster lives" in run_timeline(a, tmp_path, "t")
         a.elections.tick()
         assert a.state.role is Role.FOLLOWER
-        assert answer(a, tmp_path, "tt") == "" and not a.elections.abstains
+        assert run_timeline(a, tmp_path, "tt") == "" and not a.elections.abstains
 
 
 @pytest.mark.parametrize("pre", [True, False])
@@ -256,7 +256,7 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
         else:
             a.elections._become_candidate(transfer=False)
         term = a.state.term
-        answer(a, tmp_path, "t")
+        run_timeline(a, tmp_path, "t")
         a.receive(a.elections.on_vote_reply, "b", VoteReply(term, True, pre, 6))
         assert (a.state.role, a.state.term) == (Role.FOLLOWER, term)
 
@@ -272,11 +272,12 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
     ],
 )
 def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) -> None:
-    """A node believes the founder if it knows it as a member with the same id, or if the founder knew a later
-    configuration than this node."""
+    """A node believes a notice that its cluster was recovered elsewhere only if the sender is a member with the known
+    id, or knew a later configuration of the same cluster.
+    """
     with a_node() as a:
         a.state.store.member.set_first_seen({"b:1": "id of b"})
-        assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed
+        assert ("knows no such member" in run_timeline(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
 
 

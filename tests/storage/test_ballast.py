@@ -20,6 +20,7 @@ needs_root = pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, re
 
 
 def fill(disk):
+    """Write to another file on the disk until no byte is free."""
     with suppress(OSError), open(disk / "other.log", "ab", buffering=0) as file:
         while True:
             file.write(bytes(1 << 20))
@@ -27,13 +28,15 @@ def fill(disk):
 
 
 def fill_between_writes(disk, d):
-    """The node also writes after it has answered, and its ballast is not held meanwhile."""
+    """Fill the disk while the node is paused. While the node writes, it may have released its ballast."""
     with standing_still(d):
         fill(disk)
 
 
 def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
-    """A small dict costs little, and a ballast that was deleted or copied as a sparse file is allocated again."""
+    """The ballast file, which reserves disk space, is small for a small dict and grows with it. If it was replaced by a
+    sparse file, the next start allocates it again.
+    """
     with ReplicatedDict(tmp_path) as d:
         assert disk_space.ballast_size(tmp_path) == disk_space.BALLAST_STEP
         d.update({number: bytes(100_000) for number in range(60)})
@@ -46,7 +49,9 @@ def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
 
 @needs_root
 def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
-    """Otherwise each write on a full disk would cost some of it."""
+    """If the ballast is released on a full disk, it can be allocated again at its previous size, and no larger.
+    Otherwise each write on a full disk would cost some of it.
+    """
     disk = tmp_path / "disk"
     with small_disk(disk, "4m"):
         disk_space.resize_ballast(disk, disk_space.BALLAST_STEP)
@@ -58,7 +63,9 @@ def test_releasing_the_ballast_leaves_nothing_for_other_programs(tmp_path):
 @needs_root
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durability):
-    """Keys can be read and deleted, also after restarts. Values are accepted again once there is room."""
+    """While another program keeps filling the disk, keys can be read and deleted, even after restarts. New values raise
+    `DiskFull` until there is room again.
+    """
     disk = tmp_path / "disk"
     options = Options(durability=durability)
     with small_disk(disk, "64m"):
@@ -87,7 +94,9 @@ def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durabil
 @needs_root
 @pytest.mark.parametrize("ttl", [None, 3600])
 def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, ttl):
-    """No step of the node deletes more than a piece. A write that needs the room waits for it, instead of failing."""
+    """Clearing many keys on a full disk deletes at most `DELETE_AT_ONCE` rows per step of the node. A write that needs
+    the space waits for it instead of failing.
+    """
     with small_disk(tmp_path / "disk", "24m"), ReplicatedDict(tmp_path / "disk" / "n", timeout=60) as d:
         with suppress(DiskFull):
             while True:
@@ -112,13 +121,16 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         node.step = counted_step
         d.sub("k/").clear()
         d["large"] = bytes(2_000_000)
+        # A key with a TTL has two rows.
         wait_until(lambda: sum(deleted) >= keys * (1 if ttl is None else 2), "all rows are deleted")
         assert max(deleted) <= 5 * BATCH_ROWS < keys / 5
 
 
 @needs_root
 def test_deletes_need_no_new_space_if_root_has_filled_the_disk(tmp_path, monkeypatch):
-    """The ballast's space then goes to root. Some values are only in the write-ahead log, and some only in the log."""
+    """Deletes succeed on a full disk even if root takes the space that the ballast releases. Some of the values are
+    only in the write-ahead log at that time, and some only in the Raft log.
+    """
     disk = tmp_path / "disk"
     monkeypatch.setattr(disk_space, "has_reserve_for_others", lambda directory: True)
     release_ballast = disk_space.release_ballast
@@ -140,4 +152,4 @@ def test_deletes_need_no_new_space_if_root_has_filled_the_disk(tmp_path, monkeyp
             (disk / "other.log").unlink()
             d["new"] = bytes(1_000_000)
         with ReplicatedDict(disk / "n") as d:
-            assert len(d) == 2401
+            assert len(d) == 2401  # a third of the 3,600 keys is deleted, and "new" is added

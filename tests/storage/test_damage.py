@@ -55,15 +55,15 @@ def tmp_path() -> Iterator[Path]:
 def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
     """A killed node's directory, with a large database and a long write-ahead log, and its expected state."""
     path = tmp_path_factory.mktemp("victim")
-    with rig(path / "n", log_retain=100) as one:
-        one.store.member.set_vote(1, "somebody")
+    with rig(path / "n", log_retain=100) as node:
+        node.store.member.set_vote(1, "somebody")
         for number in range(3):
-            one.perform(*[put(f"k{number}-{each}", b"value" * each) for each in range(60)])
-            one.put_many(f"many{number}", 300, number)
-    with rig(path / "n", log_retain=100) as one:
+            node.perform(*[put(f"k{number}-{each}", b"value" * each) for each in range(60)])
+            node.put_many(f"many{number}", 300, number)
+    with rig(path / "n", log_retain=100) as node:
         for number in range(40):
-            one.put(f"late{number}", number)
-        return image(path / "n", path / "crashed"), one.everything()
+            node.put(f"late{number}", number)
+        return image(path / "n", path / "crashed"), node.everything()
 
 
 def test_a_killed_node_is_whole(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
@@ -111,11 +111,11 @@ def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]
 
 def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
     """A node whose database was replaced by an older copy is refused, because it lacks acknowledged entries."""
-    with rig(tmp_path / "n") as one:
-        one.put("k", 1)
+    with rig(tmp_path / "n") as node:
+        node.put("k", 1)
         old = image(tmp_path / "n", tmp_path / "old", mark=False)
-        one.put("k", 2)
-        everything = one.everything()
+        node.put("k", 2)
+        everything = node.everything()
     shutil.copy(tmp_path / "n" / "mark", old / "mark")
     assert "already acknowledged" in verdict(old, everything)
 
@@ -156,9 +156,9 @@ def test_what_does_not_fit_together_is_refused(
 
 def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     """A snapshot with a flipped bit is refused or has another checksum, and a truncated one is refused."""
-    with rig(tmp_path / "n") as one:
-        one.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
-        made = one.snapshot(tmp_path / "snapshot")
+    with rig(tmp_path / "n") as node:
+        node.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
+        original = node.snapshot(tmp_path / "snapshot")
     rng = random.Random(5)
     copy = tmp_path / "copy"
 
@@ -166,20 +166,20 @@ def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
         return [execute(path, f"SELECT * FROM {table}") for table in ("state", "session", "fact")]
 
     refused = 0
-    for offset in [*range(0, 100, 3), *(rng.randrange(made.size) for _ in range(FLIPS))]:
-        shutil.copy(made.path, copy)
+    for offset in [*range(0, 100, 3), *(rng.randrange(original.size) for _ in range(FLIPS))]:
+        shutil.copy(original.path, copy)
         flip(copy, offset, rng.randrange(8))
         try:
             checked = snapshot.check(copy)
         except StorageError:
             refused += 1
         else:
-            assert checked.sha256 != made.sha256, "the receiver compares this, too"
-            assert (checked.index, checked.term) == (made.index, made.term)
-            assert content(copy) == content(made.path)
+            assert checked.sha256 != original.sha256, "the receiver compares this, too"
+            assert (checked.index, checked.term) == (original.index, original.term)
+            assert content(copy) == content(original.path)
     assert refused > FLIPS // 3
-    for length in (0, 10, 100, 4096, made.size - 4096):
-        shutil.copy(made.path, copy)
+    for length in (0, 10, 100, 4096, original.size - 4096):
+        shutil.copy(original.path, copy)
         os.truncate(copy, length)
         with pytest.raises(StorageError):
             snapshot.check(copy)
@@ -224,7 +224,7 @@ def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     filler.unlink()
     with ReplicatedDict[str, str](path) as opened:
         assert opened == stored
-        opened["k"] = "there is room again"
+        opened["k"] = "there is room again"  # raises no `DiskFull`
 
 
 def test_a_full_disk_refuses_increments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,15 +259,17 @@ def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> N
     for number in range(30):
         node.put(f"k{number}", "x" * 5000)
     fill_up(small_disk / "filler")
-    with after_a_crash(node) as again:
-        assert again.content() == node.content()
+    with after_a_crash(node) as restarted:
+        assert restarted.content() == node.content()
 
 
 def test_a_disk_that_fills_up_is_reported_in_time() -> None:
-    """A week before the disk is full, judging by the last day, daily warnings begin. There is another one when it is
-    full, and none for a disk that has always been nearly full or that filled up for only an hour."""
+    """Daily warnings begin a week before the disk will be full, judging by the last day. A full disk is reported too.
+    There is no warning for a disk that is always nearly full, or that filled up for only an hour.
+    """
     hours = range(24 * 30)
     forecast = disk_space.Forecast()
+    # The free space falls by 1 MiB an hour, and is gone on day 20. So the warnings begin on day 13.
     warned = [hour for hour in hours if forecast.warning(hour * 3600.0, (24 * 20 - hour) << 20)]
     assert warned[0] == 24 * 13 + 1 and {later - before for before, later in pairwise(warned)} == {24}
     steady = disk_space.Forecast()

@@ -171,8 +171,10 @@ def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("ending", ["close", "kill", "power cut"])
 def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> None:
-    """Each file is flipped, zeroed, truncated and removed. A member that starts has forgotten nothing, unless the
-    damage follows a power cut and looks like a torn write."""
+    """Each file of a member is damaged in turn: a bit is flipped, or it is zeroed, truncated or removed. The member
+    then starts with all its data, or refuses to start alone and is repaired by its peers. It may lose its last writes
+    only if the damage follows a power cut and looks like a torn write.
+    """
     files = member.files_after[ending]
     intact = member.start_with(files)
     assert intact[0] == member.content
@@ -201,8 +203,9 @@ def test_a_damaged_member_is_intact_or_repaired(member: Member, ending: str) -> 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
 def test_no_reader_changes_a_damaged_directory(member: Member, ending: str) -> None:
-    """Not a byte, name or time of its files changes. `Archive` reads as `restore`, `history` and `revert` do, and
-    `identity_of` as the commands that look for a directory's node."""
+    """`identity_of`, `inspect` and `Archive` change no byte, name or time of the files in a damaged directory. All
+    commands that only read a directory use one of these.
+    """
     files = member.files_after[ending]
     one_of_each_kind = {Path(name).suffix or name: name for name in files}
     for name in {FILE_NAME, *one_of_each_kind.values()}:

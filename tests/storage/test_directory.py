@@ -29,12 +29,12 @@ TIMEOUT = 60
 @contextmanager
 def leader(path: Path) -> Iterator[tuple[Dict, Callable[[], Dict]]]:
     """Yield a node whose log is compacted, and a function that opens a second one, which therefore needs a snapshot."""
-    mine, other = free_addresses(2)
-    with ReplicatedDict[Any, Any](path / "a", address=mine, options=Options(log_retain=10)) as d:
+    leader_address, joining_address = free_addresses(2)
+    with ReplicatedDict[Any, Any](path / "a", address=leader_address, options=Options(log_retain=10)) as d:
         d.update(dict.fromkeys(range(2000), "x" * 100))
         for number in range(400):
             d[number] = number
-        yield d, lambda: ReplicatedDict(path / "b", address=other, join=mine, timeout=TIMEOUT)
+        yield d, lambda: ReplicatedDict(path / "b", address=joining_address, join=leader_address, timeout=TIMEOUT)
 
 
 def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -47,7 +47,7 @@ def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCapture
         wait_until(lambda: "was removed while this node ran" in caplog.text, "it is logged")
         with (tmp_path / "d" / "lock").open() as lock, pytest.raises(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        d["k"] = 1
+        d["k"] = 1  # the node still works
 
 
 def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -89,14 +89,14 @@ def test_files_are_private(tmp_path: Path, request: pytest.FixtureRequest) -> No
     request.addfinalizer(partial(os.umask, os.umask(0o022)))
     for name in "ab":
         (tmp_path / name).mkdir(mode=0o755)
-    with leader(tmp_path) as (d, join), join() as e:
-        wait_until(lambda: len(e) == 2000, "it has the snapshot")
+    with leader(tmp_path) as (d, join), join() as joined:
+        wait_until(lambda: len(joined) == 2000, "it has the snapshot")
         d.backup(tmp_path / "backup")
         ReplicatedDict.restore(tmp_path / "backup", tmp_path / "c")
         files = [path for path in tmp_path.rglob("*") if path.is_file() and not path.name.startswith("outgoing")]
-        seen = {path: stat.S_IMODE(path.stat().st_mode) for path in files}
-    assert {path.name for path in seen} >= {"replidict.db", "replidict.db-wal", "mark", "lock", "backup"}
-    assert {path: oct(mode) for path, mode in seen.items() if mode & 0o077} == {}
+        modes = {path: stat.S_IMODE(path.stat().st_mode) for path in files}
+    assert {path.name for path in modes} >= {"replidict.db", "replidict.db-wal", "mark", "lock", "backup"}
+    assert {path: oct(mode) for path, mode in modes.items() if mode & 0o077} == {}
     assert stat.S_IMODE((tmp_path / "a").stat().st_mode) == 0o755
 
 
@@ -128,13 +128,13 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
     with leader(tmp_path) as (d, join):
         in_the_way = tmp_path / "a" / "outgoing.snapshot"
         (in_the_way / "something").mkdir(parents=True)
-        with join() as e:
+        with join() as joined:
             wait_until(lambda: "needs a snapshot, which could not be made" in caplog.text, "it is logged")
             d["k"] = 1
-            assert d.status().is_leader and e.status().keys == 0
+            assert d.status().is_leader and joined.status().keys == 0
             (in_the_way / "something").rmdir()
             in_the_way.rmdir()
-            wait_until(lambda: len(e) == 2001, "it has the snapshot")
+            wait_until(lambda: len(joined) == 2001, "it has the snapshot")
     assert len([line for line in caplog.messages if "could not be made" in line]) == 1
 
 
@@ -150,8 +150,8 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
 def test_a_secret_file_is_bytes(tmp_path: Path, content: bytes, secret: str | bytes) -> None:
     """A secret file gives the same secret in every locale, and doesn't have to be text. Line ends are ignored."""
     (tmp_path / "secret").write_bytes(content)
-    read = _read_secret(tmp_path / "secret")
-    found, wanted = (security_for("10.0.0.1:7000", None, each, False).secret for each in (read, secret))
+    from_file = _read_secret(tmp_path / "secret")
+    found, wanted = (security_for("10.0.0.1:7000", None, each, False).secret for each in (from_file, secret))
     assert found == wanted
 
 
@@ -194,6 +194,7 @@ def test_a_value_needs_room_in_the_log_and_in_the_database(tmp_path: Path, monke
         unused = 4096 * db.execute("PRAGMA freelist_count").fetchone()[0]
         assert unused > 3_900_000
         (tmp_path / "db-wal").write_bytes(bytes(1_000_000))
+        # `new` is the free disk space beyond the reserve of 500 bytes.
         for new, log_reusable, expected in (
             (0, False, 0), (0, True, 1_000_000), (-600_000, True, 400_000), (-600_000, False, -600_000),
             (1_000_000, False, 1_000_000), (10_000_000, False, (unused + 10_000_000) // 2),

@@ -65,7 +65,7 @@ def sqlite_error(code):
     return error
 
 
-def run(*arguments):
+def run_cli(*arguments):
     return CliRunner().invoke(main, [str(each) for each in arguments])
 
 
@@ -90,7 +90,9 @@ def advised_command(path):
 
 
 def test_a_failed_checkpoint_stops_the_node(tmp_path, monkeypatch):
-    """The checkpoint is not tried again, not even by closing. The next start finds everything in the log."""
+    """If a checkpoint fails, the node stops without changing the database file or reporting damage. The next start
+    finds all writes in the write-ahead log.
+    """
     monkeypatch.setattr(write_ahead_log, "FRAMES", 20)
     with rig(tmp_path, wrap=Failing) as node:
         assert node.connection.execute("PRAGMA wal_autocheckpoint").fetchone() == (0,)
@@ -101,21 +103,23 @@ def test_a_failed_checkpoint_stops_the_node(tmp_path, monkeypatch):
                 node.put(f"k{number}", number)
     assert not isinstance(failure.value, DamagedStorageError)
     assert node.file.read_bytes() == before
-    with rig(tmp_path) as again:
-        assert again.content().items() >= node.content().items()
+    with rig(tmp_path) as restarted:
+        assert restarted.content().items() >= node.content().items()
 
 
 def test_a_failed_write_of_the_mark_stops_the_node(tmp_path, monkeypatch):
-    """Only a full disk may keep a node from noting how far it has applied its log."""
+    """A failed write of the high-water mark is ignored if the disk is full. Any other error raises `StorageError`."""
     with rig(tmp_path) as node:
         monkeypatch.setattr(high_water_mark, "write_at", Mock(side_effect=[OSError(errno.ENOSPC, "full"), FAILED]))
-        node.store.file.note_applied(1)
+        node.store.file.note_applied(1)  # gets ENOSPC
         with pytest.raises(StorageError, match="Input/output error"):
             node.store.file.note_applied(2)
 
 
 def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
-    """Its error has both classes, also in another process and over HTTP. Later writes are certainly not applied."""
+    """If the disk fails during a write, the error is both a `StorageError` and `OutcomeUnknown`. A later write gets a
+    plain `StorageError`. Both errors keep their type when sent to another process, and are HTTP status 500.
+    """
     with ReplicatedDict(tmp_path) as d:
         d["a"] = 1
         with monkeypatch.context() as patched, pytest.raises(StorageError) as in_flight:
@@ -132,7 +136,9 @@ def test_a_write_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
 
 
 def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monkeypatch):
-    """Its error has both classes, also in another process."""
+    """If the disk fails during `add_peer`, the error is both a `StorageError` and `OutcomeUnknown`, and keeps that type
+    when sent to another process.
+    """
     own, other = own_addresses(2)
     with ReplicatedDict(tmp_path, address=own) as d:
         wait_until(lambda: d.status().max_dict_bytes is not None, "the node has nothing else to log")
@@ -144,7 +150,9 @@ def test_a_change_of_the_members_in_flight_has_an_unknown_outcome(tmp_path, monk
 
 
 def test_a_read_error_in_the_write_ahead_log_is_damage_at_the_start(tmp_path, monkeypatch):
-    """So a member repairs itself."""
+    """If the write-ahead log can't be read at startup, the error is a `DamagedStorageError`, which makes a member
+    repair itself.
+    """
     with rig(tmp_path / "n") as node:
         node.put("k", 1)
         path = image(tmp_path / "n", tmp_path / "killed")
@@ -163,7 +171,9 @@ def test_a_read_error_in_the_write_ahead_log_is_damage_at_the_start(tmp_path, mo
 
 @pytest.mark.parametrize("code", ["IOERR_READ", "IOERR_SHMMAP", "IOERR_SHMSIZE", "IOERR_LOCK", "CANTOPEN"])
 def test_only_a_failed_read_is_damage(tmp_path, code):
-    """A lack of memory, space, locks or descriptors must not make a sound member repair itself."""
+    """Of SQLite's I/O errors, only a failed read counts as damage. A lack of memory, space, locks or file descriptors
+    must not make a healthy member repair itself.
+    """
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = getattr(sqlite3, f"SQLITE_{code}")
     with rig(tmp_path) as node, pytest.raises(StorageError) as failure, node.store.file.errors("read"):
@@ -172,7 +182,7 @@ def test_only_a_failed_read_is_damage(tmp_path, code):
 
 
 def test_a_failed_measurement_is_no_damage(tmp_path, monkeypatch):
-    """It says nothing about the files."""
+    """An error while measuring the free disk space is a `StorageError`, but does not mark the files as damaged."""
     with rig(tmp_path) as node:
         monkeypatch.setattr(disk_space.DiskSpace, "measure", Mock(side_effect=FAILED))
         with pytest.raises(StorageError, match="measure the free space") as failure:
@@ -181,7 +191,9 @@ def test_a_failed_measurement_is_no_damage(tmp_path, monkeypatch):
 
 
 def test_a_start_without_room_says_that_the_disk_is_full(stopped, monkeypatch):
-    """If root has filled the disk, the ballast yields nothing, and SQLite reports an I/O error."""
+    """If SQLite reports an I/O error at startup and the disk has no free space, the error says that the
+    disk is full.
+    """
     monkeypatch.setattr(disk_space, "reserve_of", lambda directory: (0, disk_space.RESERVE))
     monkeypatch.setattr(sqlite3, "connect", Mock(side_effect=sqlite3.OperationalError("disk I/O error")))
     with pytest.raises(StorageError, match=r"Its disk is full\. Make room"):
@@ -192,7 +204,9 @@ def test_a_start_without_room_says_that_the_disk_is_full(stopped, monkeypatch):
 
 
 def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
-    """What was synced of the mark shows that the log is missing, shortened or zeroed. Later writes add no sync."""
+    """After a power cut, the high-water mark as it was last synced reveals a write-ahead log that is missing, truncated
+    or zeroed. The mark is synced only once for 40 writes.
+    """
     synced = []
     mark = tmp_path / "n" / "mark"
     monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
@@ -239,8 +253,10 @@ def cut_the_log(node):
     ids=lambda changes: "+".join(each.__name__ for each in changes),
 )
 def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch, changes):
-    """Any SQLite tool does that when it reads a killed node's file. If the log is deleted instead, that is noticed even
-    after a power cut, unless the node has acknowledged nothing since its own checkpoint."""
+    """If an SQLite tool reads a killed node's database, it checkpoints and removes the write-ahead log, and the node is
+    still intact. A truncated log is noticed, even after a power cut. So is a deleted one, unless the node has
+    acknowledged nothing since its own checkpoint.
+    """
     synced = []
     mark = tmp_path / "n" / "mark"
     monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
@@ -263,7 +279,9 @@ def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch
 
 
 def test_a_lost_log_is_noticed_after_a_power_cut_has_torn_the_mark(tmp_path):
-    """The node was syncing the mark before a checkpoint. The disk has the record of the log, but not the slots."""
+    """A missing write-ahead log is noticed even if a power cut has interrupted a write of the high-water mark, so that
+    only the mark's record of the log is new.
+    """
     with rig(tmp_path / "n", log_retain=100) as node:
         raised(node, 7).put("k", 1)
         node.store.checkpoint()
@@ -272,7 +290,7 @@ def test_a_lost_log_is_noticed_after_a_power_cut_has_torn_the_mark(tmp_path):
         node.put("k", 2)
         lost = image(tmp_path / "n", tmp_path / "lost")
         node.store.checkpoint()
-        torn[2048:2560] = mark.read_bytes()[2048:2560]
+        torn[2048:2560] = mark.read_bytes()[2048:2560]  # the sector with the record of the log
         (lost / "mark").write_bytes(torn)
         (lost / WAL).unlink()
         assert "is missing" in verdict(lost, node.everything())
@@ -280,7 +298,9 @@ def test_a_lost_log_is_noticed_after_a_power_cut_has_torn_the_mark(tmp_path):
 
 @pytest.mark.parametrize("then", ["nothing", "checkpoint", "background check"])
 def test_a_log_that_another_program_has_truncated_is_not_cut_off(tmp_path, then):
-    """That is the usual advice for a large log. The node keeps running, and starts again after a kill."""
+    """Another program may run `wal_checkpoint(TRUNCATE)`, which is the usual advice for a large write-ahead log. The
+    node keeps running, and is intact after a kill.
+    """
     with rig(tmp_path / "n", log_retain=100) as node, closing(Scrubbing(node)) as scrub:
         raised(node, 7).put("k", 1)
         execute(node.file, "PRAGMA wal_checkpoint(TRUNCATE)")
@@ -293,7 +313,9 @@ def test_a_log_that_another_program_has_truncated_is_not_cut_off(tmp_path, then)
 
 
 def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
-    """Otherwise trying that option on a refused node would destroy the writes after the damage."""
+    """A damaged write-ahead log that was written with `durability="fsync"` is also refused with `durability="process"`.
+    Otherwise trying that option would destroy the writes after the damage.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = image(tmp_path / "n", tmp_path / "killed")
@@ -303,7 +325,9 @@ def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
 
 
 def test_the_size_is_recorded_only_while_it_holds(tmp_path):
-    """It is not recorded while an older release may open the file, and cleared however the log goes away."""
+    """The high-water mark records the size of the write-ahead log only from feature level 7, which older releases can't
+    open. The record is cleared whenever the log is removed: by closing, or by garbage collection.
+    """
 
     def recorded(path):
         mark = read_mark(path)
@@ -327,12 +351,15 @@ def test_the_size_is_recorded_only_while_it_holds(tmp_path):
 
 
 def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
-    """If a sector ends inside a frame's header, the old half may say that the frame ends a transaction."""
+    """`check_wal` reports no damage if a torn frame header in the last transaction looks like a commit. It does report
+    a damaged header of a real commit.
+    """
     with rig(tmp_path / "n") as node:
         node.put("small", 1)
         start = len(written(node.wal()))
         node.put("large", b"x" * 400_000)
         wal = bytearray(node.wal())
+    # Find a frame whose header crosses a sector boundary, and make its first half claim to be a commit.
     split = next(at for at in range(start, len(wal), FRAME) if (at + 8) % 512 == 0)
     wal[split + 4 : split + 8] = (10).to_bytes(4)
     (tmp_path / WAL).write_bytes(wal)
@@ -344,8 +371,10 @@ def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX locks")
 def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
-    """Another process can then neither truncate the log's index, nor delete the log."""
-    other = (
+    """A node keeps its SQLite locks even if its own process opens and closes its files, which drops POSIX locks. So
+    another process can neither lock the index of the write-ahead log nor delete the log.
+    """
+    program = (
         "import fcntl, sqlite3, sys\n"
         "db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM fact').fetchall(); db.close()\n"
         "fcntl.lockf(open(sys.argv[1] + '-shm', 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 128)"
@@ -354,7 +383,7 @@ def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
         node.put("k", 1)
         for file in tmp_path.iterdir():
             file.read_bytes()
-        ended = subprocess.run([sys.executable, "-c", other, node.file], capture_output=True, text=True, check=False)
+        ended = subprocess.run([sys.executable, "-c", program, node.file], capture_output=True, text=True, check=False)
         assert "BlockingIOError" in ended.stderr and (tmp_path / WAL).exists()
     assert not (tmp_path / WAL).exists()
 
@@ -364,7 +393,9 @@ def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
 
 @pytest.mark.parametrize("where", ["write-ahead log", "its last transaction", "log entry"])
 def test_a_restore_says_which_part_it_can_save(tmp_path, where):
-    """It doesn't pass an earlier state off as the latest one, but names the revision to ask for."""
+    """If the latest writes are damaged, `restore` fails instead of silently restoring an earlier state. Its error names
+    the last intact revision, which `--at` then restores.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = image(tmp_path / "n", tmp_path / "killed node")
@@ -375,9 +406,9 @@ def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     else:
         flip(killed / WAL, (killed / WAL).read_bytes().index(b"order %d is" % saved), 0)
     command = advised_command(killed)
-    refused = run(*command)
+    refused = run_cli(*command)
     assert refused.exit_code == 5 and f"--at {saved}" in refused.output
-    assert run(*command, "--at", saved).exit_code == 0
+    assert run_cli(*command, "--at", saved).exit_code == 0
     assert content_of(command[-1]) == dict(list(ORDERS.items())[:saved])
 
 
@@ -390,22 +421,24 @@ def stopped(tmp_path):
 
 
 def test_a_damaged_key_is_restored_from_the_log(stopped):
-    """The command that the node's error names saves everything."""
+    """If a row of the state table is damaged, the command that the node's error recommends restores the whole dict."""
     execute(stopped / FILE_NAME, "UPDATE state SET crc = 0 WHERE position = 5")
     command = advised_command(stopped)
-    assert run(*command).exit_code == 0
+    assert run_cli(*command).exit_code == 0
     assert content_of(command[-1]) == ORDERS
 
 
 def test_a_damaged_entry_that_is_not_needed_costs_nothing(stopped, caplog):
-    """It is reported, but a reader and the only voter still get the whole dict."""
+    """`inspect` reports a damaged log entry that is already applied, but `Archive` and a single node still get the
+    whole dict. The node deletes the entry and warns.
+    """
     execute(stopped / FILE_NAME, "UPDATE log SET crc = 0 WHERE idx = 10")
-    inspected = run("inspect", stopped)
+    inspected = run_cli("inspect", stopped)
     assert inspected.exit_code == 5 and "the dict is intact" in inspected.output
     assert dict(Archive(stopped).at(None)) == ORDERS
     assert content_of(stopped) == ORDERS
     wait_until(lambda: "that was deleted" in caplog.text, "the node warns")
-    assert run("inspect", stopped).exit_code == 0
+    assert run_cli("inspect", stopped).exit_code == 0
 
 
 def zero_page(file, offset):
@@ -417,14 +450,14 @@ def zero_page(file, offset):
 def restore_as_advised(path):
     """Follow the advice of a damaged node, and then that of `restore`. Returns the restored dict."""
     command = advised_command(path)
-    (revision,) = re.findall(r"--at (\d+)", run(*command).output)
-    assert run(*command, "--at", revision).exit_code == 0
+    (revision,) = re.findall(r"--at (\d+)", run_cli(*command).output)
+    assert run_cli(*command, "--at", revision).exit_code == 0
     return content_of(command[-1])
 
 
 @pytest.mark.parametrize("table", ["log", "state", "kept"])
 def test_a_zeroed_page_does_not_cost_the_dict(stopped, table):
-    """SQLite can't read that table at all, but the others have everything."""
+    """If one table is unreadable because its root page is zeroed, the whole dict is restored from the other tables."""
     with closing(sqlite3.connect(stopped / FILE_NAME)) as db:
         (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (table,)).fetchone()
     zero_page(stopped / FILE_NAME, (page - 1) * 4096)
@@ -432,7 +465,9 @@ def test_a_zeroed_page_does_not_cost_the_dict(stopped, table):
 
 
 def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
-    """The node was killed before they reached the state table."""
+    """If a page of the Raft log is zeroed, the entries before it are restored, although they never reached the state
+    table.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         for key in "abc":
@@ -445,7 +480,9 @@ def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
 
 @pytest.mark.parametrize("size", [0, 1, 50])
 def test_the_history_is_saved_if_nothing_is_left_of_the_database(tmp_path, size):
-    """SQLite takes such a file for a new database."""
+    """If the database file is truncated so far that SQLite takes it for a new one, the dict is restored from the node's
+    snapshots and history.
+    """
     with ReplicatedDict(tmp_path / "first") as d:
         write_orders(d)
         d.backup(tmp_path / "backup")
@@ -457,24 +494,28 @@ def test_the_history_is_saved_if_nothing_is_left_of_the_database(tmp_path, size)
 
 
 def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
-    """The history lacks the latest writes. A copy of only the history is restored like any other archive."""
+    """If a node's database is missing, `restore` needs `--at`, because the snapshots may lack the latest writes. A
+    directory that only has a copy of the snapshots is restored without `--at`, like any archive.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        runner_of(d).parts.automatic._take()
+        runner_of(d).parts.automatic._take()  # take a snapshot
         d["late"] = 1
         lost = image(tmp_path / "n", tmp_path / "lost")
         for folder in ("lost", "copy"):
             shutil.copytree(tmp_path / "n" / "snapshots", tmp_path / folder / "snapshots")
     (lost / FILE_NAME).unlink()
-    refused = run("restore", lost, tmp_path / "new")
+    refused = run_cli("restore", lost, tmp_path / "new")
     assert refused.exit_code == 5 and "is missing" in refused.output and "--at 20" in refused.output
-    assert run("restore", lost, tmp_path / "new", "--at", 20).exit_code == 0
-    assert run("restore", tmp_path / "copy", tmp_path / "other").exit_code == 0
+    assert run_cli("restore", lost, tmp_path / "new", "--at", 20).exit_code == 0
+    assert run_cli("restore", tmp_path / "copy", tmp_path / "other").exit_code == 0
 
 
 @pytest.mark.parametrize("undecided", [put("k", 3), cmd.CloseSession(1)], ids=["write", "upkeep"])
 def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, monkeypatch, undecided):
-    """Its log doesn't say that this is committed, but its mark does. A warning tells of the writes after that."""
+    """`Archive` reads a killed member up to the entry that its high-water mark records as applied. It warns if the log
+    has later writes that may have been committed, but not for entries that change no key.
+    """
     logger = Mock()
     monkeypatch.setattr("replidict.storage.archive.sources.logger", logger)
     with rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
@@ -491,7 +532,9 @@ def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, mon
 
 
 def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
-    """A closed file is read without a lock, so the node's checkpoint can make it look damaged."""
+    """If a node runs while `find_damage` reads its file without a lock, the error says that the file has changed, not
+    that it is damaged. `has_vanished` recognizes that error, so that readers try again.
+    """
     check_rows = offline.check_rows
 
     def after_a_run(*arguments):
@@ -507,7 +550,7 @@ def test_a_read_begins_again_if_the_node_starts_meanwhile(stopped, monkeypatch):
 
 
 def test_a_lookup_is_repeated_if_the_node_runs_meanwhile(stopped, monkeypatch):
-    """Otherwise a command would take the dict for unreadable, or for one of the oldest feature level."""
+    """`level_of` returns the right feature level even if the node runs and changes the file during the lookup."""
     level = level_of(stopped)
     file_format = schema.FileFormat
 
@@ -522,7 +565,9 @@ def test_a_lookup_is_repeated_if_the_node_runs_meanwhile(stopped, monkeypatch):
 
 
 def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
-    """SQLite would give the node the reader's index, which can't be written."""
+    """Opening a killed node waits until a reader of its database in the same process has finished. Otherwise SQLite
+    would give the node the reader's read-only index of the write-ahead log.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = image(tmp_path / "n", tmp_path / "killed")
@@ -537,7 +582,9 @@ def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
 
 
 def test_a_reader_without_a_temporary_directory_says_so(tmp_path, monkeypatch):
-    """It needs one if SQLite can't use the index beside the file. It must not advise leaving the database out."""
+    """If SQLite can't use the index beside a killed node's database, a reader needs a temporary directory. Without one,
+    `Archive` says to set TMPDIR, and `identity_of` returns None.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = image(tmp_path / "n", tmp_path / "killed")
@@ -552,6 +599,7 @@ each_reader = pytest.mark.parametrize("read", [offline.inspect, open_source])
 
 
 def check_blames_no_disk(error):
+    """Check that the error says to try again, and mentions neither damage nor the disk."""
     assert not isinstance(error, DamagedStorageError)
     assert re.search(r"can't be read: .*[Tt]ry again", str(error))
     assert not re.search("disk|is damaged|has stopped", str(error).partition(FILE_NAME)[2])
@@ -564,7 +612,9 @@ def check_blames_no_disk(error):
     ids=["busy", "index not mapped", "out of memory"],
 )
 def test_a_reader_does_not_take_a_passing_error_for_damage(stopped, monkeypatch, read, error):
-    """Whichever of its statements fails, it says to try again."""
+    """If any statement of an offline reader fails with a transient error, it says to try again, and
+    reports no damage.
+    """
     statements = []
 
     class FailingOnce(sqlite3.Connection):
@@ -576,7 +626,7 @@ def test_a_reader_does_not_take_a_passing_error_for_damage(stopped, monkeypatch,
 
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=FailingOnce))
     failing = None
-    read(stopped)
+    read(stopped)  # count the statements
     assert statements
     for failing in range(1, len(statements) + 1):  # noqa: B007 (`FailingOnce` reads it)
         statements.clear()
@@ -587,7 +637,7 @@ def test_a_reader_does_not_take_a_passing_error_for_damage(stopped, monkeypatch,
 
 @each_reader
 def test_a_reader_does_not_take_a_lack_of_file_descriptors_for_damage(stopped, monkeypatch, read):
-    """It says to try again, also if SQLite has not opened the file yet."""
+    """An offline reader that runs out of file descriptors says to try again, and reports no damage."""
     monkeypatch.setattr(database, "check_wal", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
     with pytest.raises(StorageError, match="Too many open files") as failure:
         read(stopped)
@@ -597,6 +647,9 @@ def test_a_reader_does_not_take_a_lack_of_file_descriptors_for_damage(stopped, m
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a limit for file descriptors")
 @pytest.mark.parametrize("is_new", [True, False])
 def test_opening_with_any_number_of_file_descriptors_succeeds_or_says_what_is_lacking(tmp_path, is_new):
+    """However few file descriptors are left, opening a dict succeeds, or the error names that cause and
+    not the disk.
+    """
     for left in count():
         path = tmp_path / (str(left) if is_new else "old")
         if not is_new:
@@ -614,6 +667,7 @@ def test_opening_with_any_number_of_file_descriptors_succeeds_or_says_what_is_la
 
 
 def test_opening_does_not_wait_for_ever_for_a_reader_in_this_process(tmp_path, monkeypatch):
+    """Opening a killed node gives up with a clear error if another thread keeps reading its database."""
     monkeypatch.setattr(write_ahead_log, "READERS_WITHIN", 0.01)
     with ReplicatedDict(tmp_path / "d") as d:
         d["a"] = 1
@@ -626,7 +680,9 @@ def test_opening_does_not_wait_for_ever_for_a_reader_in_this_process(tmp_path, m
 
 
 def test_only_an_error_of_reading_is_a_finding(stopped, monkeypatch):
-    """SQLite also calls it an I/O error if it can't get a lock, even if that happens every time."""
+    """`find_damage` reports SQLite's read error as damage. It raises a locking error, which SQLite also calls an I/O
+    error.
+    """
     monkeypatch.setattr(offline, "check_rows", Mock(side_effect=sqlite_error(sqlite3.SQLITE_IOERR_READ)))
     assert offline.find_damage(stopped).may_lack_writes
     monkeypatch.setattr(offline, "check_rows", Mock(side_effect=sqlite_error(sqlite3.SQLITE_IOERR_LOCK)))
@@ -635,7 +691,7 @@ def test_only_an_error_of_reading_is_a_finding(stopped, monkeypatch):
 
 
 def test_a_damaged_history_does_not_cost_an_intact_database(stopped, tmp_path, caplog):
-    """A reader of the latest state then does without the history, and says so."""
+    """If the history and the snapshots are damaged, `restore` and `Archive` use the intact database, and warn."""
     with ReplicatedDict(stopped, options=Options(log_retain=2)):
         wait_until(lambda: any(stopped.glob("history/*/*.log")), "there is a segment")
     for file in (*stopped.glob("history/*/*.log"), *stopped.glob("snapshots/*.db")):
@@ -646,7 +702,9 @@ def test_a_damaged_history_does_not_cost_an_intact_database(stopped, tmp_path, c
 
 
 def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
-    """The disk can't read one block of the write-ahead log. On btrfs and ZFS, a flipped bit has the same effect."""
+    """If the disk can't read one block of the write-ahead log, `inspect` reports damage, and `restore --at` saves the
+    writes before that block. On btrfs and ZFS, a flipped bit causes the same error.
+    """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
         killed = image(tmp_path / "n", tmp_path / "killed")
@@ -669,28 +727,32 @@ def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "open", open_path)
     monkeypatch.setattr(write_ahead_log, "read_at", read_at)
     monkeypatch.setattr("shutil.copyfile", Mock(side_effect=FAILED))
-    inspected = run("inspect", killed)
+    inspected = run_cli("inspect", killed)
     assert inspected.exit_code == 5 and "DAMAGED" in inspected.output
-    (revision,) = re.findall(r"Input/output error.*--at (\d+)", run("restore", killed, tmp_path / "new").output)
+    (revision,) = re.findall(r"Input/output error.*--at (\d+)", run_cli("restore", killed, tmp_path / "new").output)
     assert revision in ("9", "10")  # the block may begin in the frame before
-    assert run("restore", killed, tmp_path / "new", "--at", revision).exit_code == 0
+    assert run_cli("restore", killed, tmp_path / "new", "--at", revision).exit_code == 0
     assert content_of(tmp_path / "new") == dict(list(ORDERS.items())[: int(revision)])
 
 
 @needs_linux("a file that can't be read")
 @pytest.mark.parametrize("name", ["mark", "history/*/committed"])
 def test_a_small_file_that_the_disk_cannot_read_does_not_cost_the_dict(stopped, name):
-    """The database has everything."""
+    """If reading the high-water mark or the history's `committed` file fails, `Archive` and `inspect` still read the
+    database.
+    """
     (file,) = stopped.glob(name)
     file.unlink()
-    file.symlink_to("/proc/self/mem")
+    file.symlink_to("/proc/self/mem")  # reading this gives an I/O error
     assert dict(Archive(stopped).at(len(ORDERS))) == ORDERS
-    assert "state table" in run("inspect", stopped).output
+    assert "state table" in run_cli("inspect", stopped).output
 
 
 @pytest.mark.parametrize("stage", ["moving", "joining", "admitted", "loading"])
 def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tmp_path, stage):
-    """The error says that data is missing, and where the member's old files are."""
+    """`restore` refuses a member's directory at each stage of a repair, because data is missing from it. The error says
+    where the member's old files are.
+    """
     path = tmp_path / "member"
     old = image(stopped, path / "damaged")
     if stage in ("moving", "joining"):
@@ -702,7 +764,7 @@ def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tm
                 node.put("k", 1)
     if stage == "moving":
         (old / "mark").rename(path / "mark")
-    refused = run("restore", path, tmp_path / "new")
+    refused = run_cli("restore", path, tmp_path / "new")
     assert refused.exit_code == 5 and str(old) in refused.output and not (tmp_path / "new").exists()
     assert ("--at 1" in refused.output) is (stage == "loading")
     assert ("First move mark there" in refused.output) is (stage == "moving")
@@ -710,7 +772,7 @@ def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tm
 
 @pytest.mark.parametrize("row", ["1, NULL, x'', 0, 0", "1, 1, NULL, 0, 0"])
 def test_a_zeroed_row_is_damage(row):
-    """SQLite reads its columns as NULL, from which no checksum can be computed."""
+    """A zeroed row, whose columns SQLite reads as NULL, is reported as damage."""
     with closing(sqlite3.connect(":memory:")) as db, pytest.raises(schema.Damage, match="log entry 1"):
         list(schema.checked(db.execute(f"SELECT {row}"), schema.log_crc, "log entry {}"))
 
@@ -720,26 +782,34 @@ def test_a_zeroed_row_is_damage(row):
 
 @needs_linux("control over the system's cache")
 def test_each_pass_reads_the_database_from_the_disk(tmp_path, monkeypatch):
-    """Damage that the system's cache hides is found."""
+    """The scrubber drops the database from the operating system's cache, so it finds damage that the
+    cache would hide.
+    """
     with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
         node.put("k", "precious")
         node.store.flush()
         node.store.file.renew_wal()
         on_disk = node.file.read_bytes().replace(b"precious", b"qrecious")
+        # Dropping the cache reveals the damage.
         monkeypatch.setattr(os, "posix_fadvise", lambda *_: node.file.write_bytes(on_disk))
         with pytest.raises(DamagedStorageError, match="checksum"):
             scrub.whole_pass()
 
 
 def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
-    """If only the disk has the damage, the log is rewritten from the cache. Otherwise the node stops."""
+    """If the scrubber finds the write-ahead log damaged only on the disk, it rewrites the log from the cache and warns.
+    If the cached copy is damaged too, the node stops.
+    """
     with rig(tmp_path / "n") as node, closing(Scrubbing(node)) as scrub:
         raised(node, 7).put("k", 1)
         with monkeypatch.context() as patched:
+            # Reads that bypass the cache return zeros.
             patched.setattr(WriteAheadLog.verify, "__defaults__", (lambda descriptor, size, offset: bytes(size),))
             scrub.whole_pass()
         wait_until(lambda: "rewritten from memory" in caplog.text, "the node warns")
         assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
+
+        # Now damage the file itself.
         node.put("k", 2)
         node.put("k", 3)
         scrub.whole_pass()
@@ -749,7 +819,9 @@ def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
 
 
 def test_a_read_error_is_damage(tmp_path, monkeypatch, caplog):
-    """As with a wrong checksum, the log is rewritten from the cache if that has it. Otherwise the node stops."""
+    """If the scrubber can't read the write-ahead log from the disk, it rewrites the log from the cache and warns. If
+    reading the cache fails too, the node stops.
+    """
     with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
         monkeypatch.setattr(WriteAheadLog.verify, "__defaults__", (Mock(side_effect=FAILED),))
         raised(node, 7).put("k", 1)
@@ -762,7 +834,7 @@ def test_a_read_error_is_damage(tmp_path, monkeypatch, caplog):
 
 
 def test_a_damaged_structure_stops_the_node(stopped):
-    """All rows can be read, but the next start would refuse the file."""
+    """The background check stops a node whose database has a damaged free list, although all rows can still be read."""
     with ReplicatedDict(stopped) as d:
         copy_of(d).call_and_wait(copy_of(d).store.file.renew_wal)
         flip(stopped / FILE_NAME, 39, 5)  # the number of free pages
@@ -774,17 +846,19 @@ def test_a_damaged_structure_stops_the_node(stopped):
 
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_IOERR_SHMMAP, sqlite3.SQLITE_IOERR_LOCK])
 def test_a_lack_of_resources_does_not_make_a_check_stop_the_node(stopped, monkeypatch, code):
-    """SQLite calls it an I/O error if it can't map its index, or get a lock."""
+    """The node keeps running if the background check fails because SQLite can't map its index or get a lock."""
     check = Mock(side_effect=sqlite_error(code))
     with ReplicatedDict(stopped) as d:
         monkeypatch.setattr(file_check, "check_inside", check)
         runner_of(d).parts.file_check.run()
-        d["k"] = 1
+        d["k"] = 1  # the node still accepts writes
     check.assert_called()
 
 
 def test_a_damaged_history_is_reported(stopped, monkeypatch, caplog):
-    """The node warns, and takes a snapshot so that later states can be restored. `inspect` names the files."""
+    """If a history segment is damaged, the node warns, and takes a snapshot so that later states can be restored. It
+    also warns about a damaged snapshot, and `inspect` names both files.
+    """
     monkeypatch.setattr(scrubber, "PASS_INTERVAL", 0.05)
     with ReplicatedDict(stopped, options=Options(log_retain=2)):
         segment = min(stopped.glob("history/*/*.log"))
@@ -794,5 +868,5 @@ def test_a_damaged_history_is_reported(stopped, monkeypatch, caplog):
         (snapshot,) = stopped.glob("snapshots/*.db")
         flip(snapshot, snapshot.read_bytes().index(b"is paid"), 0)
         wait_until(lambda: snapshot.name in caplog.text, "the node warns again")
-    inspected = run("inspect", stopped)
+    inspected = run_cli("inspect", stopped)
     assert inspected.exit_code == 5 and segment.name in inspected.output and snapshot.name in inspected.output

@@ -104,13 +104,14 @@ def small_steps() -> Iterator[None]:
         yield
 
 
-def opened(path: Path) -> tuple[Rig, Interrupted]:
+def open_new_node(path: Path) -> tuple[Rig, Interrupted]:
+    """Open a copy of the new node at `path`. Return it and its connection, on which statements can be made to fail."""
     shutil.copytree(path.parent / "new", path)
-    one = Rig(path, wrap=Interrupted, log_retain=3)
-    return one, one.wrapped
+    node = Rig(path, wrap=Interrupted, log_retain=3)
+    return node, node.wrapped
 
 
-def work(rig: Rig, acknowledged: dict[str, Any]) -> None:
+def write_everything(rig: Rig, acknowledged: dict[str, Any]) -> None:
     """Make writes of every kind, and record in `acknowledged` what the calls that have returned wrote."""
     for number in range(12):
         rig.put(f"k{number % 5}", number)
@@ -137,14 +138,14 @@ def work(rig: Rig, acknowledged: dict[str, Any]) -> None:
 def statements(path: Path) -> int:
     """Count the statements from the first write to the end of `close`."""
     with small_steps():
-        rig, connection = opened(path)
+        rig, connection = open_new_node(path)
         connection.arm(-1, MemoryError, "before")
-        work(rig, {})
+        write_everything(rig, {})
         rig.close()
         return connection.count
 
 
-def after(path: Path) -> dict[Any, Any]:
+def content_after_restart(path: Path) -> dict[Any, Any]:
     """Check that `inspect` finds no damage, open the file, and return its content."""
     assert inspect(path).damage is None
     with closing(Rig(path)) as rig:
@@ -165,10 +166,10 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
         path = base / str(number)
         acknowledged: dict[str, Any] = {}
         with small_steps():
-            rig, connection = opened(path)
+            rig, connection = open_new_node(path)
             connection.arm(number, make_error, when)
             try:
-                work(rig, acknowledged)
+                write_everything(rig, acknowledged)
             except (StorageError, KeyboardInterrupt, SystemExit) as error:
                 assert isinstance(error, StorageError) or kind == "Ctrl-C or exit"  # noqa: PT017 -- `close` may fail instead
                 with pytest.raises(StorageError, match=r"has stopped|damaged"):
@@ -182,7 +183,7 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
                 rig.close_files()
             assert connection.struck is not None
         for left in (path, *killed):
-            found = after(left)
+            found = content_after_restart(left)
             missing = {key: found.get(key) for key, value in acknowledged.items() if found.get(key) != value}
             if missing:  # then the next command was committed, although that was not acknowledged
                 assert connection.struck_commit and when == "after", (connection.struck, missing)
@@ -193,25 +194,26 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
     """If updating the state table fails, the changes that were in the transaction are still held in memory."""
     path = base / "node"
     with small_steps():
-        rig, connection = opened(path)
+        rig, connection = open_new_node(path)
         for number in range(20):
             rig.put(f"k{number}", number)
-        held = [changes.index for changes in rig.store.table.gathered]
-        connection.arm(4, MemoryError, "rolled back")
+        gathered_before = [changes.index for changes in rig.store.table.gathered]
+        connection.arm(4, MemoryError, "rolled back")  # the fourth statement fails, inside the transaction
         with pytest.raises(StorageError):
             rig.store.update_table()
         assert connection.struck is not None and connection.struck != "COMMIT"
-        assert [changes.index for changes in rig.store.table.gathered] == held
+        assert [changes.index for changes in rig.store.table.gathered] == gathered_before
         rig.close()
-    assert after(path) == {f"k{number}": number for number in range(20)}
+    assert content_after_restart(path) == {f"k{number}": number for number in range(20)}
 
 
 @pytest.mark.mostly_slow
 @pytest.mark.usefixtures("cached_checksums")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
-    """If any statement of an installation fails, the file contains either the old state or the whole snapshot, each
-    with its own format number."""
+    """If any statement fails while a snapshot is installed, the file contains either the old state (in format 2) or the
+    whole snapshot (in format 4).
+    """
     source = raised(Rig(base / "source"), 3)
     for number in range(30):
         source.put(f"new{number}", number)
@@ -221,7 +223,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
     new = {f"new{number}": number for number in range(30)}
     for number, make_error, when in cases(kind, 25):
         path = base / "node"
-        rig, connection = opened(path)
+        rig, connection = open_new_node(path)
         rig.put("old", 1)
         connection.arm(number, make_error, when)
         try:
@@ -230,21 +232,23 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
             pass
         except Exception:  # noqa: BLE001 -- the snapshot could not be opened, which the store survives
             assert connection.struck is not None and connection.struck.startswith("ATTACH")
-        at = connection.struck
+        failed_statement = connection.struck
         connection.at = None
         rig.close()
-        assert (after(path), format_of(path / FILE_NAME)) in (({"old": 1}, 2), (new, 4)), at
+        assert (content_after_restart(path), format_of(path / FILE_NAME)) in (({"old": 1}, 2), (new, 4)), (
+            failed_statement
+        )
         shutil.rmtree(path)
-    assert at is None, "there are more statements than were tried"
+    assert failed_statement is None, "there are more statements than were tried"
 
 
 def test_a_failed_store_is_closed_without_a_write(base: Path) -> None:
     """Closing a store that has failed writes nothing, and acknowledged writes are still there."""
     path = base / "node"
-    rig, connection = opened(path)
+    rig, connection = open_new_node(path)
     rig.put("k", 1)
     rig.append(put("k", 2))
     rig.store.file.fail(StorageError("the node has stopped"))
     connection.struck = "what ended the node"  # from here on, every statement fails the test
     rig.close()
-    assert after(path) == {"k": 1}
+    assert content_after_restart(path) == {"k": 1}

@@ -41,18 +41,19 @@ from tests.support.storage import (
 )
 
 
-def filled(path, keys=LARGE_KEYS, level=JOURNAL_LEVEL):
-    one = raised(Rig(path), level)
-    one.perform(*(put(f"k{number}", bytes(100)) for number in range(keys)))
-    one.store.tidy()
-    return closing(one)
+def filled_node(path, keys=LARGE_KEYS, level=JOURNAL_LEVEL):
+    """Return a context manager for a node whose state table has this many keys."""
+    node = raised(Rig(path), level)
+    node.perform(*(put(f"k{number}", bytes(100)) for number in range(keys)))
+    node.store.tidy()
+    return closing(node)
 
 
-def overwrite(one, numbers, ttl_ms=None):
+def overwrite(node, numbers, ttl_ms=None):
     """Give these keys new values, in one step of the table."""
-    puts = [put(f"k{number}", one.machine.revision.to_bytes(100)) for number in numbers]
-    one.perform(*(puts if ttl_ms is None else (cmd.Expiring(each, ttl_ms, None) for each in puts)))
-    one.store.write_changes()
+    puts = [put(f"k{number}", node.machine.revision.to_bytes(100)) for number in numbers]
+    node.perform(*(puts if ttl_ms is None else (cmd.Expiring(each, ttl_ms, None) for each in puts)))
+    node.store.write_changes()
 
 
 def has_journal(file):
@@ -60,10 +61,12 @@ def has_journal(file):
 
 
 def test_scattered_writes_change_few_pages(tmp_path):
-    """Without the journal, each of these 250 keys would change a page of its own."""
-    with filled(tmp_path) as one:
-        overwrite(one, range(0, LARGE_KEYS, 40))
-        assert len(written(one.wal())) < 40 * FRAME
+    """Overwriting 250 keys all over a large dict writes fewer than 40 pages, because the changes go to the journal.
+    Without it, each key would change a page of its own.
+    """
+    with filled_node(tmp_path) as node:
+        overwrite(node, range(0, LARGE_KEYS, 40))
+        assert len(written(node.wal())) < 40 * FRAME
 
 
 @pytest.mark.parametrize(
@@ -71,18 +74,20 @@ def test_scattered_writes_change_few_pages(tmp_path):
     [(LARGE_KEYS - 1, JOURNAL_LEVEL, 40), (LARGE_KEYS, JOURNAL_LEVEL - 1, 40), (LARGE_KEYS, JOURNAL_LEVEL, 1)],
 )
 def test_who_has_no_journal(tmp_path, keys, level, stride):
-    """A small dict, a file that an earlier release may open, and a dict that is overwritten in order."""
-    with filled(tmp_path, keys, level) as one:
-        overwrite(one, range(0, keys, stride), ttl_ms=1000)
-    assert not has_journal(one.file)
+    """No journal is created for a small dict, at a feature level that an earlier release may open, or for keys that are
+    overwritten in order.
+    """
+    with filled_node(tmp_path, keys, level) as node:
+        overwrite(node, range(0, keys, stride), ttl_ms=1000)
+    assert not has_journal(node.file)
 
 
 def test_the_journal_is_limited(tmp_path):
-    """If merging falls behind, the steps write to the rows."""
-    with filled(tmp_path) as one:
+    """Without merging, the journal grows to half of the dict's keys. Further changes go directly to the state table."""
+    with filled_node(tmp_path) as node:
         for start in range(10):
-            overwrite(one, range(start, LARGE_KEYS, 10))
-        assert one.store.journal.rows == LARGE_KEYS // 2
+            overwrite(node, range(start, LARGE_KEYS, 10))
+        assert node.store.journal.rows == LARGE_KEYS // 2
 
 
 def random_operation(rng):
@@ -102,8 +107,9 @@ def random_operation(rng):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(8))
 def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
-    """Restarts, snapshots and the scrubber agree with memory, wherever a merge stands and whichever steps have used the
-    journal. A closed node needs no journal."""
+    """After random writes, restarts, snapshots and the scrubber all agree with the state in memory, however much of the
+    journal has been merged. Closing the node empties the journal.
+    """
     rng = random.Random(seed)
     monkeypatch.setattr(journal, "LARGE_KEYS", 5)
     monkeypatch.setattr(journal, "DUE_SHARE", 4)
@@ -112,52 +118,52 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     monkeypatch.setattr(state_table, "BATCH_ROWS", 2)
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 2)
     with in_memory() as root:
-        one = raised(Rig(root / "node"), JOURNAL_LEVEL)
+        node = raised(Rig(root / "node"), JOURNAL_LEVEL)
         for _ in range(12):
-            store = one.store
+            store = node.store
             store.file.space.fits = lambda pages: rng.random() < 0.9
-            with closing(Scrubbing(one)) as scrub:
+            with closing(Scrubbing(node)) as scrub:
                 for _ in range(40):
                     store.file.space.nearly_full = rng.random() < 0.2
-                    one.perform(*(random_operation(rng) for _ in range(3)))
-                    one.perform_alone(cmd.Tick(one.machine.coordination.clock.now + 100))
+                    node.perform(*(random_operation(rng) for _ in range(3)))
+                    node.perform_alone(cmd.Tick(node.machine.coordination.clock.now + 100))
                     if store.journal.rows and rng.random() < 0.5:
                         store.merge_journal(rng.choice((1, 10, 100)))
                     if store.table.leftover and rng.random() < 0.5:
                         store.delete_leftover(until=lambda: False)
                     scrub.steps()
-                    stored = state_table.load_state(one.connection, store.applied)
+                    stored = state_table.load_state(node.connection, store.applied)
                     if not store.table.behind:
-                        assert stored.digest() == one.machine.digest()
+                        assert stored.digest() == node.machine.digest()
                     if rng.random() < 0.3:
                         store.write_changes()
             store.write_changes()
-            digest = one.machine.digest()
+            digest = node.machine.digest()
             taken = snapshot.create(store.file.uri, root / "snapshot")
             assert snapshot.load(taken.path)[1].digest() == digest and not has_journal(taken.path)
             if rng.random() < 0.2:
-                one.install(taken)
+                node.install(taken)
                 assert not store.journal.rows
-            one.crash()
-            one = Rig(root / "node")
-            assert one.machine.digest() == digest and not odd(one)
-        one.close()
-        assert execute(one.file, "SELECT * FROM journal") == []
-        with rig(root / "node") as one:
-            assert state_table.load_state(one.connection, one.store.applied, journal=Overwrites()).digest() == digest
+            node.crash()
+            node = Rig(root / "node")
+            assert node.machine.digest() == digest and not odd(node)
+        node.close()
+        assert execute(node.file, "SELECT * FROM journal") == []
+        with rig(root / "node") as node:
+            assert state_table.load_state(node.connection, node.store.applied, journal=Overwrites()).digest() == digest
 
 
 @pytest.fixture(scope="module")
 def in_mid_merge():
     """The directory of a node that has crashed with three records, and everything that it held."""
     with in_memory() as root:
-        with filled(root / "running") as one:
+        with filled_node(root / "running") as node:
             for start in range(3):
-                overwrite(one, range(start, LARGE_KEYS, 10), ttl_ms=1000)
-            one.store.merge_journal(MERGE_ROWS)
-            one.store.tidy()
+                overwrite(node, range(start, LARGE_KEYS, 10), ttl_ms=1000)
+            node.store.merge_journal(MERGE_ROWS)
+            node.store.tidy()
             image(root / "running", root / "crashed")
-            expected = one.everything()
+            expected = node.everything()
         Rig(root / "crashed").crash()  # moves everything from the write-ahead log to the database
         yield root / "crashed", expected
 
@@ -173,13 +179,15 @@ def in_mid_merge():
     ],
 )
 def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statement, finding):
-    """The stale rows have correct checksums, so only the journal's own checks can tell (guarantee: Fail-stop)."""
+    """Snapshots, the scrubber, `inspect` and a restart all notice a changed or missing journal record, although the
+    outdated rows of the state table have correct checksums (guarantee: Fail-stop).
+    """
     crashed, expected = in_mid_merge
     path = image(crashed, tmp_path / "node")
-    with rig(path) as one, closing(Scrubbing(one)) as scrub:
-        one.connection.execute(statement)
+    with rig(path) as node, closing(Scrubbing(node)) as scrub:
+        node.connection.execute(statement)
         with pytest.raises(StorageError, match=finding):
-            snapshot.create(one.store.file.uri, tmp_path / "snapshot")
+            snapshot.create(node.store.file.uri, tmp_path / "snapshot")
         with pytest.raises(StorageError, match=finding):
             scrub.whole_pass()
     assert finding in find_damage(path).text
@@ -189,7 +197,9 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
 
 @pytest.mark.slow
 def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
-    """The bits are spread over the file, so that they hit merged rows, stale rows and records."""
+    """If a bit is flipped in a database with a half-merged journal, the node is refused or has all its data. The flips
+    hit both journal records and state rows.
+    """
     crashed, expected = in_mid_merge
     size = (crashed / FILE_NAME).stat().st_size
     assert verdict(image(crashed, crashed.with_name("copy")), expected) == "whole"
@@ -197,28 +207,29 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     for offset in range(5000, size, size // (30 * int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1")))):
         path = image(crashed, crashed.with_name("copy"))
         flip(path / FILE_NAME, offset, offset % 8)
-        verdicts.append(verdict(path, expected))
+        verdicts.append(verdict(path, expected))  # `verdict` fails the test if data is lost unnoticed
     assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
 
 
 def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
-    """Apart from the values, which it shares with the dict, and also while it is merged. An object for each number
-    would take 250 bytes a key."""
+    """A loaded journal takes less than 65 bytes per key besides the values, even during a merge. With a Python object
+    for each number, it would take 250.
+    """
     crashed, _ = in_mid_merge
-    with rig(image(crashed, tmp_path / "node")) as one:
+    with rig(image(crashed, tmp_path / "node")) as node:
         tracemalloc.start()
         try:
-            one.store.journal.load()
-            one.store.journal.merge_step(1)
+            node.store.journal.load()
+            node.store.journal.merge_step(1)
             used, _ = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-        value = one.store.journal.overwrites.value_at(1).value
-        assert used / one.store.journal.rows - sys.getsizeof(value) < 65
+        value = node.store.journal.overwrites.value_at(1).value
+        assert used / node.store.journal.rows - sys.getsizeof(value) < 65
 
 
 def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):
-    """They are checked before the first checkpoint, and the node goes on with what was read."""
+    """A start after a crash loads the Raft log and the journal once, and uses that for both checking and running."""
     with ReplicatedDict(tmp_path / "running") as d:
         use_the_journal(d)
         with standing_still(d):
@@ -244,18 +255,22 @@ def use_the_journal(d):
 
 
 def test_a_node_backs_up_and_merges_its_journal(tmp_path):
-    """A backup has plain rows. A merge that is due goes on without further writes."""
+    """A backup has the whole dict and no journal table. Once the journal is due for a merge, the node merges it without
+    further writes.
+    """
     with ReplicatedDict(tmp_path / "node") as d:
-        used = use_the_journal(d)
+        row_journal = use_the_journal(d)
         backup = d.backup(tmp_path / "backup").path
         assert not has_journal(backup) and dict(Archive(backup).at()) == d.snapshot()
-        d.set_many({f"k/{number}": 1 for number in range(1, len(d), 5)})
-        wait_until(lambda: not used.rows, "the journal is merged")
+        d.set_many({f"k/{number}": 1 for number in range(1, len(d), 5)})  # makes a merge due
+        wait_until(lambda: not row_journal.rows, "the journal is merged")
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root may mount a small disk")
 def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
-    """The node neither stops nor loses a value if there is no room to merge, even when it is closed."""
+    """If the disk is too full to merge the journal, the node keeps running, and loses nothing when it is closed. After
+    keys are deleted, it accepts values again and merges the journal.
+    """
     disk = tmp_path / "disk"
     with small_disk(disk, "100m"):
         with ReplicatedDict(disk / "node") as d:
@@ -277,35 +292,41 @@ def test_deleting_frees_a_full_disk_that_has_a_journal(tmp_path):
 
 
 def test_merging_on_a_small_disk_deletes_no_other_files(tmp_path, monkeypatch):
-    """It takes smaller steps instead. Otherwise, closing a node would cost its history."""
-    with filled(tmp_path) as one:
-        overwrite(one, range(0, LARGE_KEYS, 40))
+    """With little disk space, the journal is merged in smaller steps. The node never asks the history (`keeper`) to
+    delete files for the merge.
+    """
+    with filled_node(tmp_path) as node:
+        overwrite(node, range(0, LARGE_KEYS, 40))
         monkeypatch.setattr(disk_space, "room", lambda *_: (MARGIN, disk_space.RESERVE))
         keeper = mock.Mock(LogKeeper, **{"kept_after.return_value": None, "give_way.return_value": False})
-        one.store.file.space = disk_space.DiskSpace(one.connection, one.file)
-        one.store.add_keeper(keeper)
-        one.store.flush()
+        node.store.file.space = disk_space.DiskSpace(node.connection, node.file)
+        node.store.add_keeper(keeper)
+        node.store.flush()
         lacking = [call.args[0] for call in keeper.give_way.call_args_list]
-        assert not one.store.journal.rows and max(lacking) < -MARGIN
+        assert not node.store.journal.rows and max(lacking) < -MARGIN
 
 
 def test_a_node_that_is_short_of_memory_merges_its_journal(tmp_path, monkeypatch):
-    """The journal's content is in memory, too, and the size of the dict doesn't count it."""
+    """A node that is short of memory merges its journal and stops using it, because the journal is held
+    in memory too.
+    """
     with ReplicatedDict(tmp_path) as d:
-        used = use_the_journal(d)
+        row_journal = use_the_journal(d)
         monkeypatch.setattr(MemoryGuard, "is_short", property(lambda _: True, lambda *_: None), raising=False)
-        wait_until(lambda: not used.overwrites, "the journal is merged")
-        assert not used.takes_rows
+        wait_until(lambda: not row_journal.overwrites, "the journal is merged")
+        assert not row_journal.takes_rows
 
 
 def test_a_merge_that_has_no_room_lets_the_thread_sleep(tmp_path, monkeypatch):
-    """That also holds during the long pause after a slow step of shrinking the file."""
-    with filled(tmp_path) as one:
-        overwrite(one, range(0, LARGE_KEYS, 3))
-        monkeypatch.setattr(one.store, "merge_journal", lambda most_rows: False)
+    """If a merge is due but has no disk space, the shrinker's next deadline is in the future, so the node's thread
+    doesn't spin. That also holds during the long pause after a slow step of shrinking.
+    """
+    with filled_node(tmp_path) as node:
+        overwrite(node, range(0, LARGE_KEYS, 3))
+        monkeypatch.setattr(node.store, "merge_journal", lambda most_rows: False)
         now = 0.0
-        shrinker = scrubber.Shrinker(one.store, lambda: now)
+        shrinker = scrubber.Shrinker(node.store, lambda: now)
         now = 5.0
         shrinker._due = 10.0
         shrinker.step()
-        assert one.store.journal.merge_due and shrinker.next_deadline() > now
+        assert node.store.journal.merge_due and shrinker.next_deadline() > now

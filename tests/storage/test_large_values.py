@@ -46,11 +46,11 @@ def noise(length: int) -> bytes:
     return (NOISE[start:] + NOISE)[:length]
 
 
-def count(db: sqlite3.Connection, table: str) -> int:
+def count_rows(db: sqlite3.Connection, table: str) -> int:
     return int(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
 
 
-def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
+def same_state(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
     """Whether a restarted node has the same state. Its log may have been compacted."""
     *_, entries = found
     return bool(entries == expected[-1][len(expected[-1]) - len(entries) :] and found[:-1] == expected[:-1])
@@ -60,7 +60,9 @@ def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
 
 
 def test_every_value_of_a_command_is_known() -> None:
-    """`values` returns everything that the operations of a command store, in order, even if they are nested."""
+    """`values` returns everything that the operations of a command store, in order, even if they are nested.
+    `stored_values` is true for exactly the operations that store something.
+    """
     writes: list[cmd.Operation] = [
         cmd.Put(b"k", b"1"), cmd.Add(b"k", b"2"), cmd.SetDefault(b"k", b"3"), cmd.CompareAndSet(b"k", b"-", b"4"),
         cmd.Replace(b"k", b"5", 1), cmd.Append("s/", b"c", None), cmd.PutJob("q/", b"d", 0, 0),
@@ -73,21 +75,25 @@ def test_every_value_of_a_command_is_known() -> None:
         cmd.Fenced("n", 1, cmd.Expiring(cmd.Put(b"k", b"b"), 1, None)), cmd.Fenced("n", 1, inner),
         cmd.AsToken("id", cmd.Put(b"k", b"e")),
     ]  # fmt: skip
-    without: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
-    sums: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
-    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *sums, *others])))
+    storing_nothing: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
+    increments: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
+    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *storing_nothing, *increments, *others])))
     assert found == b"12345cd67890ab890e"
     assert list(large_values.values(cmd.NoOp())) == []
+
+    # The lists above must cover every type of operation that stores a value.
     fields = {"value", "items", "operation", "writes"}
     storing = {kind for kind in get_args(cmd.Operation) if fields & set(kind.__annotations__)}
     assert storing == {type(each) for each in (*writes, *others)}, "a new operation that stores something?"
-    sums += [
+
+    # An increment stores a value, although `values` does not return it.
+    increments += [
         cmd.Transact([], [cmd.Delete(b"k"), cmd.Increment(b"k", b"1", b"1")]),
         cmd.Fenced("n", 1, cmd.Increment(b"k", b"1", b"1")),
     ]
-    without += [cmd.Transact([], [cmd.Delete(b"k")]), cmd.Fenced("n", 1, cmd.Transact([], [cmd.Delete(b"k")]))]
-    assert all(each.stored_values() for each in (*writes, *others, *sums))
-    assert not any(each.stored_values() for each in without)
+    storing_nothing += [cmd.Transact([], [cmd.Delete(b"k")]), cmd.Fenced("n", 1, cmd.Transact([], [cmd.Delete(b"k")]))]
+    assert all(each.stored_values() for each in (*writes, *others, *increments))
+    assert not any(each.stored_values() for each in storing_nothing)
 
 
 @pytest.mark.parametrize("length", [LARGE - 8, LARGE, 65_530, 65_536, 1_000_000])
@@ -95,24 +101,24 @@ def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
     """A value that is longer than `LARGE_BYTES` is stored in a row of its own, and not in those of its entry and its
     key. A shorter one is stored in these two."""
     value = noise(length)
-    with rig(tmp_path, log_retain=100) as one:
-        raised(one)
-        one.put("k", value)
-        one.store.flush()
-        (command,) = one.connection.execute("SELECT command FROM log ORDER BY idx DESC LIMIT 1").fetchone()
-        (state,) = one.connection.execute("SELECT value FROM state").fetchone()
+    with rig(tmp_path, log_retain=100) as node:
+        raised(node)
+        node.put("k", value)
+        node.store.flush()
+        (command,) = node.connection.execute("SELECT command FROM log ORDER BY idx DESC LIMIT 1").fetchone()
+        (state,) = node.connection.execute("SELECT value FROM state").fetchone()
         if len(encode(value)) > LARGE:
             assert len(command) < 100 and state == b""
-            assert one.connection.execute("SELECT value FROM large_value").fetchall() == [(encode(value),)]
-            assert format_of(one.file) == 3
+            assert node.connection.execute("SELECT value FROM large_value").fetchall() == [(encode(value),)]
+            assert format_of(node.file) == 3
         else:
             assert encode(value) in command and state == encode(value)
-            assert format_of(one.file) == 2
-        expected = one.everything()
-    with rig(tmp_path, log_retain=100) as again:
-        assert again.everything() == expected
-        assert again.content() == {"k": value}
-        assert not odd(again)
+            assert format_of(node.file) == 2
+        expected = node.everything()
+    with rig(tmp_path, log_retain=100) as restarted:
+        assert restarted.everything() == expected
+        assert restarted.content() == {"k": value}
+        assert not odd(restarted)
 
 
 def bytes_written() -> int:
@@ -126,15 +132,15 @@ def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
     table, each through the write-ahead log, would take four."""
     size = 256 * 1024
     number = 100
-    with rig(tmp_path, log_retain=20) as one:
-        raised(one)
+    with rig(tmp_path, log_retain=20) as node:
+        raised(node)
         for each in range(20):
-            one.put(f"k{each % 16}", noise(size))
+            node.put(f"k{each % 16}", noise(size))
         before = bytes_written()
         for each in range(number):
-            one.put(f"k{each % 16}", noise(size))
+            node.put(f"k{each % 16}", noise(size))
         assert (bytes_written() - before) / (size * number) < 2.15
-        assert not odd(one)
+        assert not odd(node)
 
 
 # -- deleting -------------------------------------------------------------------------------------------------------
@@ -145,16 +151,16 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
     value = noise(LARGE + 10)
     encoded = encode(value)
     heads = b"\xc5" + len(encoded).to_bytes(2)
-    with rig(tmp_path, log_retain=100) as one:
-        raised(one)
-        one.perform(put(f"{heads!r}", heads * 5), put("inside", heads + encoded), put("k", value), put("again", value))
-        one.put("one letter", heads * (LARGE // 2))
-        expected = one.everything()
-        one.store.flush()
-        assert count(one.connection, "large_value") == 4
-    with rig(tmp_path, log_retain=100) as again:
-        assert again.everything() == expected
-        assert not odd(again)
+    with rig(tmp_path, log_retain=100) as node:
+        raised(node)
+        node.perform(put(f"{heads!r}", heads * 5), put("inside", heads + encoded), put("k", value), put("again", value))
+        node.put("one letter", heads * (LARGE // 2))
+        expected = node.everything()
+        node.store.flush()
+        assert count_rows(node.connection, "large_value") == 4
+    with rig(tmp_path, log_retain=100) as restarted:
+        assert restarted.everything() == expected
+        assert not odd(restarted)
 
 
 @pytest.mark.mostly_slow
@@ -174,10 +180,10 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     monkeypatch.setattr(log, "COMPACT_STEP", rng.choice((1, 7, 5_000)))
     monkeypatch.setattr(log, "MEMORY_BYTES", rng.choice((500, 1 << 20)))
     retain = rng.choice((0, 3, 30))
-    one = raised(Rig(tmp_path / "n", log_retain=retain))
+    node = raised(Rig(tmp_path / "n", log_retain=retain))
     crashes = 0
     installed = 0
-    request.addfinalizer(lambda: one.crash())
+    request.addfinalizer(lambda: node.crash())
 
     def pair() -> tuple[bytes, bytes]:
         value = noise(rng.choice((10, 250, 260, 1_000, 70_000)))
@@ -198,80 +204,82 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     for step in range(250):
         what = rng.random()
         if what < 0.05:
-            before = one.everything()
-            rng.choice((one.crash, one.close))()
-            one = Rig(tmp_path / "n", log_retain=retain)
+            before = node.everything()
+            rng.choice((node.crash, node.close))()
+            node = Rig(tmp_path / "n", log_retain=retain)
             crashes = crashes + 1
-            assert same(one.everything(), before), step
+            assert same_state(node.everything(), before), step
         elif what < 0.1:
-            entries = one.append(operation(), operation())
-            one.store.commit()
-            one.log.truncate(entries[-1].index)
-            one._sequence -= 1
+            entries = node.append(operation(), operation())
+            node.store.commit()
+            node.log.truncate(entries[-1].index)
+            node._sequence -= 1
             if len(entries) > 1:
-                one.log.truncate(entries[0].index)
-                one._session = 0
-                one._sequence = 0
-            one.store.commit()
+                node.log.truncate(entries[0].index)
+                node._session = 0
+                node._sequence = 0
+            node.store.commit()
         elif what < 0.13:
-            made = one.snapshot(tmp_path / "snapshot")
-            one.perform(operation())
-            one.install(made)
+            made = node.snapshot(tmp_path / "snapshot")
+            node.perform(operation())
+            node.install(made)
             installed += 1
         else:
-            one.perform(*(operation() for _ in range(rng.randint(1, 3))))
-        assert not odd(one), step
+            node.perform(*(operation() for _ in range(rng.randint(1, 3))))
+        assert not odd(node), step
     assert crashes and installed
-    one.store.flush()
-    assert inspect(tmp_path / "n").digest == one.machine.digest()
+    node.store.flush()
+    assert inspect(tmp_path / "n").digest == node.machine.digest()
 
 
 # -- reading the file -----------------------------------------------------------------------------------------------
 
 
-def fill(one: Rig) -> None:
+def fill(node: Rig) -> None:
     """Write large and small values. Some are overwritten, and the last ones are only in the log."""
     rng = random.Random(1)
-    raised(one)
+    raised(node)
     for number in range(12):
-        one.perform(*(put(f"k{each}", rng.randbytes(rng.choice((10, LARGE + 1, 3 * LARGE)))) for each in range(6)))
+        node.perform(*(put(f"k{each}", rng.randbytes(rng.choice((10, LARGE + 1, 3 * LARGE)))) for each in range(6)))
         if number == 9:
-            one.store.flush()
+            node.store.flush()
 
 
 def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Snapshots, backups and digests don't depend on how a node stores large values, so older releases can read
     them."""
-    made = []
+    snapshots = []
     for limit in (LARGE, 1 << 30):
         monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
-        with rig(tmp_path / f"n{limit}", log_retain=5) as one:
-            fill(one)
-            one.store.flush()
-            assert count(one.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
-            made.append(snapshot.create(one.store.file.uri, tmp_path / f"snapshot{limit}"))
-            digest = one.machine.digest()
-            expected = one.content()
-        assert (made[-1].format, format_of(one.file)) == (2, 3 if limit == LARGE else 2)
-    first, second = made
+        with rig(tmp_path / f"n{limit}", log_retain=5) as node:
+            fill(node)
+            node.store.flush()
+            assert count_rows(node.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
+            snapshots.append(snapshot.create(node.store.file.uri, tmp_path / f"snapshot{limit}"))
+            digest = node.machine.digest()
+            expected = node.content()
+        assert (snapshots[-1].format, format_of(node.file)) == (2, 3 if limit == LARGE else 2)
+    first, second = snapshots
     assert first.path.read_bytes() == second.path.read_bytes()
     assert inspect(tmp_path / f"n{LARGE}").digest == inspect(tmp_path / f"n{1 << 30}").digest == digest
+
+    # A node that has large values of its own can install such a snapshot, and then store new ones.
     monkeypatch.setattr(large_values, "LARGE_BYTES", LARGE)
     with rig(tmp_path / "to") as other:
         fill(other)
         other.install(first)
         assert other.content() == expected and not odd(other)
-        assert count(other.connection, "large_value") == 0, "they are copied into their rows"
+        assert count_rows(other.connection, "large_value") == 0, "they are copied into their rows"
         other.perform(put("k1", noise(LARGE * 2)))
         other.store.flush()
-        assert count(other.connection, "large_state") == 1 and not odd(other)
+        assert count_rows(other.connection, "large_state") == 1 and not odd(other)
 
 
 def test_inspect_shows_whole_entries(tmp_path: Path) -> None:
-    """The last entries are shown with their large values."""
-    with rig(tmp_path, log_retain=100) as one:
-        fill(one)
-        expected = one.everything()[-1][-5:]
+    """`inspect` returns the last log entries complete with their large values, which are stored in another table."""
+    with rig(tmp_path, log_retain=100) as node:
+        fill(node)
+        expected = node.everything()[-1][-5:]
     found = inspect(tmp_path, last=5)
     assert [Entry(each.index, each.term, each.command) for each in found.entries] == expected
     assert found.damage is None
@@ -297,17 +305,17 @@ DAMAGE = [
 def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
     """A directory with some large values that only the state needs, and others that only the log needs."""
     path = tmp_path_factory.mktemp("filled")
-    with rig(path / "n", log_retain=3, founders=("local", "other")) as one:
-        fill(one)
-        one.put("last", noise(LARGE + 1))
-        one.store.flush()
-        one.put("later", noise(LARGE + 1))
-        one.store.flush()
+    with rig(path / "n", log_retain=3, founders=("local", "other")) as node:
+        fill(node)
+        node.put("last", noise(LARGE + 1))
+        node.store.flush()
+        node.put("later", noise(LARGE + 1))
+        node.store.flush()
         for number in range(state_table.GATHER_ENTRIES + 1):
-            one.put("small", number)
-        one.store.flush()
-        one.put("last", noise(LARGE + 2))
-        expected = one.everything()
+            node.put("small", number)
+        node.store.flush()
+        node.put("last", noise(LARGE + 2))
+        expected = node.everything()
     return path / "n", expected
 
 
@@ -334,8 +342,8 @@ def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, st
         with pytest.raises(StorageError, match=reason):
             snapshot.create((path / FILE_NAME).absolute().as_uri(), tmp_path / "snapshot")
     path = image(filled[0], tmp_path / "running", mark=False)
-    one = Rig(path, log_retain=3)
-    one.connection.execute(statement)
-    with closing(Scrubbing(one)) as scrub, pytest.raises(StorageError, match=reason):
+    node = Rig(path, log_retain=3)
+    node.connection.execute(statement)
+    with closing(Scrubbing(node)) as scrub, pytest.raises(StorageError, match=reason):
         scrub.whole_pass()
-    one.crash()
+    node.crash()

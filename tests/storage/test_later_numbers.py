@@ -8,7 +8,9 @@ from replidict.storage.schema import NUMBERS_PER_SECOND, later_number
 
 
 def test_restores_in_quick_succession(tmp_path):
-    """Each restored dict begins above what the previous one has used, within the same second."""
+    """If one backup is restored three times in quick succession, each dict's revisions and lock tokens are higher than
+    those of the previous one.
+    """
     with ReplicatedDict(tmp_path / "original") as d:
         d["key"] = 0
         d.backup(tmp_path / "backup")
@@ -26,7 +28,9 @@ def test_restores_in_quick_succession(tmp_path):
 
 
 def test_a_second_restore_after_one_under_a_clock_that_was_ahead(tmp_path, monkeypatch):
-    """It goes back to before the first one, but the archive shows which numbers have been used since."""
+    """A first restore ran under a clock that was years ahead. A second restore, to an earlier point, still continues
+    with higher revisions and lock tokens, because the archive shows which ones were used.
+    """
     archive = tmp_path / "archive"
     numbers = []
 
@@ -45,7 +49,9 @@ def test_a_second_restore_after_one_under_a_clock_that_was_ahead(tmp_path, monke
 
 
 def test_a_backup_of_a_dict_that_was_just_restored(monkeypatch):
-    """The number is never ahead of the clock, where the next restore could give it again."""
+    """`later_number` waits instead of returning a number that is ahead of the clock, which the next restore could
+    return again.
+    """
     now = 1_800_000_000 * 10**9
 
     def sleep(seconds):
@@ -61,7 +67,9 @@ def test_a_backup_of_a_dict_that_was_just_restored(monkeypatch):
 
 
 def test_a_clock_that_is_behind():
-    """Two restores of a backup from the future don't get the same numbers either."""
+    """If the clock is behind the highest known number, `later_number` still returns a higher one, and a different one
+    each time.
+    """
     known = int(time.time() + 86_400) * NUMBERS_PER_SECOND
     numbers = {later_number(known) for _ in range(5)}
     assert len(numbers) == 5 and min(numbers) >= known + NUMBERS_PER_SECOND

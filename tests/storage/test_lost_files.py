@@ -43,6 +43,7 @@ CAUSE = "was (removed or renamed|replaced) while process"
 
 
 def restored(backup, path):
+    """Restore the backup at `path`, and return the content of the dict."""
     ReplicatedDict.restore(backup, path)
     with ReplicatedDict(path) as d:
         return d.snapshot()
@@ -50,7 +51,9 @@ def restored(backup, path):
 
 @pytest.mark.parametrize("loss", LOSSES)
 def test_the_very_next_write_is_refused_and_the_data_can_be_saved(tmp_path, loss):
-    """The node is not ready and no longer leads, but plain reads and backups work."""
+    """Once a node's files are lost, the very next write raises `StorageError`. The node is no longer ready or the
+    leader, but plain reads and backups still work.
+    """
     data = {"small": 1, "large": "x" * 50_000}
     with ReplicatedDict(tmp_path / "d") as d:
         d.update(data)
@@ -63,7 +66,7 @@ def test_the_very_next_write_is_refused_and_the_data_can_be_saved(tmp_path, loss
         assert (status.is_leader, status.leader) == (False, None) and "backup" in status.read_only
         d.backup(tmp_path / "backup")
     assert restored(tmp_path / "backup", tmp_path / "new") == data
-    assert {each.name for each in tmp_path.iterdir()} <= {"d", "old", "backup", "new"}
+    assert {each.name for each in tmp_path.iterdir()} <= {"d", "old", "backup", "new"}  # nothing else was created
 
 
 @pytest.mark.parametrize(("loss", "left_at"), [("log deleted", "d"), ("directory renamed", "old")])
@@ -82,7 +85,7 @@ def test_a_database_that_still_exists_is_complete(tmp_path, caplog, loss, left_a
 
 
 def test_a_backup_may_be_the_first_to_notice(tmp_path):
-    """It contains the node's data, not that of the file which has taken the database's place."""
+    """A backup taken right after the database file was replaced contains the node's data, not that of the new file."""
     with ReplicatedDict(tmp_path / "d") as d:
         d["k"] = 1
         d.backup(tmp_path / "first")
@@ -92,7 +95,9 @@ def test_a_backup_may_be_the_first_to_notice(tmp_path):
 
 
 def test_it_is_alive_but_not_ready(tmp_path):
-    """A liveness probe must not have the process killed, because its memory may hold the last copy."""
+    """A node whose directory was deleted passes `/healthz`, fails `/readyz` and still serves reads. A liveness probe
+    must not get it killed, because its memory may hold the last copy.
+    """
     with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
         d["k"] = "v"
         shutil.rmtree(tmp_path / "d")
@@ -102,7 +107,9 @@ def test_it_is_alive_but_not_ready(tmp_path):
 
 
 def test_it_completes_no_majority(tmp_path):
-    """The others replace a leader without files, and can't commit with its help. The command can still back it up."""
+    """If the leader's directory is deleted, the other two nodes elect a new leader, and can't count the old one towards
+    a majority. `replidict backup` still saves its data.
+    """
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["before"] = 1
@@ -121,7 +128,9 @@ def test_it_completes_no_majority(tmp_path):
 @pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize("loss", ["directory deleted", "emptied"])
 def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
-    """It founds no empty dict, even right after the deletion. The path is free again once the old dict is closed."""
+    """Opening the path of a running dict whose files were deleted raises `StorageError`, instead of creating an empty
+    dict. The old dict can be backed up, and the path is free once it is closed.
+    """
     monkeypatch.setattr("replidict.storage.lost_files.ANSWER_WITHIN", 60)
     path = tmp_path / "d"
     with opened(path, share=share) as d:
@@ -143,7 +152,9 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
 
 @pytest.mark.parametrize("kind", ["own", "attached"])
 def test_those_who_wait_for_changes_are_told_the_cause(tmp_path, kind, caplog):
-    """First they get the changes that came before."""
+    """If the database is deleted, stream readers, watches and listeners stop with an error that names the cause. A
+    watch first delivers the changes from before.
+    """
     with alone(tmp_path / "d", kind) as d, d.watch("k") as watch, d.on_change(repr), ThreadPoolExecutor() as pool:
         waiting = pool.submit(d.stream("s/").follow().next, 60)
         d["k"] = 1
@@ -157,7 +168,9 @@ def test_those_who_wait_for_changes_are_told_the_cause(tmp_path, kind, caplog):
 
 
 def test_an_attached_process_is_told_the_cause(tmp_path):
-    """Its linearizable reads fail, too, instead of timing out."""
+    """If the node's database is deleted, a linearizable read in an attached process raises `StorageError` instead of
+    timing out. Plain reads still work.
+    """
     with alone(tmp_path / "d", "attached") as d:
         d["k"] = 1
         (tmp_path / "d" / "replidict.db").unlink()
@@ -168,12 +181,14 @@ def test_an_attached_process_is_told_the_cause(tmp_path):
 
 
 def test_the_check_before_a_commit_is_one_system_call(tmp_path, monkeypatch):
-    """Other files may come and go in the directory."""
+    """`check_quickly` makes a single `stat` call while the directory is unchanged, and still notices a deleted file. An
+    unrelated new file is no error.
+    """
     for name in ("db", "db-wal"):
         (tmp_path / name).touch()
     files = OpenFiles(tmp_path / "db")
     (tmp_path / "other").touch()
-    time.sleep(2 * RECENT_NS / 1e9)
+    time.sleep(2 * RECENT_NS / 1e9)  # a directory that has changed recently is always checked in full
     files.check_quickly()
     calls = []
     stat = os.stat

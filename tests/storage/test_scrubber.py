@@ -57,7 +57,9 @@ def test_reading_is_limited(tmp_path: Path) -> None:
 
 
 def test_no_descriptor_left(tmp_path: Path) -> None:
-    """If a program can't open any more files for a while, its node goes on, and reads its file later."""
+    """If the process has no file descriptor left, the scrubber reads nothing, and the node keeps running. The scrubber
+    completes its pass later.
+    """
     with filled(tmp_path, 1, 1) as node, closing(Scrubbing(node)) as scrub:
         with no_descriptor_left():
             scrub.steps(3)
@@ -201,8 +203,8 @@ def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.
         wait_until(lambda: d.status().role == "stopped", "the node stops")
         with pytest.raises(StorageError, match=r"state row 6.*not what this node has in memory.*remove it from the cl"):
             _ = d["key 1"]
-    done = CliRunner().invoke(main, ["inspect", str(tmp_path)])
-    assert done.exit_code == 5 and "diverged" in done.output
+    result = CliRunner().invoke(main, ["inspect", str(tmp_path)])
+    assert result.exit_code == 5 and "diverged" in result.output
     with pytest.raises(StorageError, match=r"must not be opened again.*state row 6"):
         ReplicatedDict(tmp_path)
 
@@ -254,7 +256,9 @@ def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
 
 
 def test_leftover_rows_are_deleted_oldest_first(tmp_path: Path) -> None:
-    """In the opposite order, SQLite would search its whole freelist for each page that it removes from the file."""
+    """After a mass deletion, the leftover rows are deleted in ascending order. In the opposite order, SQLite would
+    search its whole freelist for each page that it removes from the file.
+    """
     keys = 2 * DELETE_AT_ONCE
     with rig(tmp_path) as node:
         raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
@@ -279,6 +283,7 @@ def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
             return now
 
         def share_until(end: float) -> float:
+            """Write and shrink until the time `end`, and return the share of the time that shrinking took."""
             nonlocal now
             start = now
             busy = 0.0
@@ -296,7 +301,7 @@ def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
         node.perform(cmd.Clear())
         node.store.tidy(retain_bytes=0)
         assert 0.005 < share_until(10_410) < 0.02
-        share_until(10_450)
+        share_until(10_450)  # skip the transition, which is 420 seconds after the start
         assert 0.05 < share_until(10_460) < 0.2
 
 
@@ -319,7 +324,9 @@ def test_a_disk_is_not_reported_full_while_values_fit(
 
 @pytest.mark.parametrize(("took", "interval"), [(0.01, scrubber.SHRINK_EVERY), (2.0, 20.0), (600.0, 30.0)])
 def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interval):
-    """Beside native calls that keep the GIL, counting pages takes seconds. That must leave time for other work."""
+    """The longer a measurement of the file took, the later the shrinker repeats it, up to 30 seconds. A measurement can
+    take seconds if native calls hold the GIL, and must leave time for other work.
+    """
     with rig(tmp_path) as node:
         times = [0.0]
         shrinker = Shrinker(node.store, lambda: sum(times))

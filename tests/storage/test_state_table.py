@@ -64,26 +64,30 @@ def one() -> Iterator[Rig]:
     "writes", [values_among_counters, long_keys_among_counters, a_small_dict_grows, values_after_a_mass_deletion]
 )
 def test_little_is_committed_between_two_heartbeats(one: Rig, writes) -> None:
-    """The table gets at most 4 MiB at once, and yet it keeps up with the writes."""
-    silences = [0]
+    """At most 4 MiB are written to the state table between two chances to send a heartbeat, and yet the table keeps up
+    with the writes.
+    """
+    bytes_between_heartbeats = [0]
 
     def count_bytes(changes: Changes) -> None:
-        silences[-1] += sum(len(row.key) + len(row.value or b"") for row in changes.rows)
+        bytes_between_heartbeats[-1] += sum(len(row.key) + len(row.value or b"") for row in changes.rows)
 
     one.store.table.on_moved = count_bytes
     context = copy_context()
-    context.run(on_long_work.set, lambda: silences.append(0))
+    context.run(on_long_work.set, lambda: bytes_between_heartbeats.append(0))
     for operation in writes():
         one.perform(operation)
-        silences.append(0)
+        bytes_between_heartbeats.append(0)
         context.run(one.store.update_table)
-        silences.append(0)
-    assert 0 < max(silences) <= 4 * MIB
+        bytes_between_heartbeats.append(0)
+    assert 0 < max(bytes_between_heartbeats) <= 4 * MIB
     assert one.store.table.bytes_behind <= GATHER_BYTES
 
 
 def test_an_outdated_row_is_noticed_after_a_kill(one: Rig, tmp_path) -> None:
-    """The disk has dropped a write, so the row's checksum is right."""
+    """If the disk has dropped a write, a state row is outdated but has a valid checksum. A restart after a kill still
+    notices that the state has diverged.
+    """
     one.put("k", "old")
     one.store.flush()
     one.connection.execute("CREATE TABLE earlier AS SELECT * FROM state")
@@ -95,7 +99,9 @@ def test_an_outdated_row_is_noticed_after_a_kill(one: Rig, tmp_path) -> None:
 
 
 def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, monkeypatch) -> None:
-    """That holds for every kind of row, whether it is in a table, in the journal, or left over."""
+    """When the state table lags behind the applied entries, the digest stored with it is that of the state at the
+    table's own index. That holds with rows in the journal and with leftover rows, too.
+    """
     for name, value in {"GATHER_ENTRIES": 6, "GATHER_ROWS": 3, "STEP_BYTES": 1, "BATCH_ROWS": 1}.items():
         monkeypatch.setattr(state_table, name, value)
     monkeypatch.setattr(journal, "LARGE_KEYS", 5)
@@ -104,7 +110,7 @@ def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, mon
     store = raised(one, journal.JOURNAL_LEVEL).store
     store.file.space.fits = lambda pages: rng.random() < 0.7
     digests = {}
-    derived = 0
+    times_behind = 0
     for number in range(300):
         key = f"k{rng.randrange(30)}"
         write = put(key, number)
@@ -115,12 +121,14 @@ def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, mon
         digests[one.machine.applied_index] = one.machine.digest()
         if store.applied.digest and store.applied.index in digests:
             assert store.applied.digest == digests[store.applied.index]
-            derived += store.applied.index < one.machine.applied_index - 1
-    assert derived > 200 and store.journal.rows and store.table.leftover
+            times_behind += store.applied.index < one.machine.applied_index - 1
+    assert times_behind > 200 and store.journal.rows and store.table.leftover
 
 
 def test_a_digest_that_would_delay_writes_is_stored_when_the_node_is_idle(one: Rig, monkeypatch) -> None:
-    """Otherwise a dict that was loaded in one call could not be checked until it is written to again."""
+    """After a large update, the digest is not stored at once, but as soon as the node is idle. Otherwise a dict that
+    was loaded in one call could not be checked until the next write.
+    """
     monkeypatch.setattr(digest, "SETTLE_ROWS", 100)
     one.perform(update("k", GATHER_ROWS + 1))
     one.store.update_table()

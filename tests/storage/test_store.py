@@ -44,24 +44,24 @@ from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put
 def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     """Truncating the log, appending entries and voting share one commit. So a crash leaves either the old log or the
     new one, and never loses a vote that was sent (figure 2, persistent state)."""
-    one = Rig(tmp_path, wrap=Failing)
+    node = Rig(tmp_path, wrap=Failing)
     for number in range(5):
-        one.append(put("k", number))
-    one.store.commit()
-    cut = one.log.last_index - 1
-    one.log.truncate(cut)
-    one.log.append([Entry(cut + number, 2, cmd.NO_OP) for number in range(500)])
-    one.store.member.set_vote(2, "another")
-    one.wrapped.statements.clear()
-    one.store.commit()
-    one.store.commit()  # nothing to write
-    inside = one.wrapped.statements
-    assert inside.count("BEGIN IMMEDIATE") == inside.count("COMMIT") == 1
-    assert (inside[0], inside[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
-    assert one.log.durable_index == cut + 499
-    with after_a_crash(one) as again:
-        assert (again.log.last_index, again.log.last_term) == (cut + 499, 2)
-        assert (again.store.member.term, again.store.member.voted_for) == (2, "another")
+        node.append(put("k", number))
+    node.store.commit()
+    cut = node.log.last_index - 1
+    node.log.truncate(cut)
+    node.log.append([Entry(cut + number, 2, cmd.NO_OP) for number in range(500)])
+    node.store.member.set_vote(2, "another")
+    node.wrapped.statements.clear()
+    node.store.commit()
+    node.store.commit()  # nothing to write
+    executed = node.wrapped.statements
+    assert executed.count("BEGIN IMMEDIATE") == executed.count("COMMIT") == 1
+    assert (executed[0], executed[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
+    assert node.log.durable_index == cut + 499
+    with after_a_crash(node) as restarted:
+        assert (restarted.log.last_index, restarted.log.last_term) == (cut + 499, 2)
+        assert (restarted.store.member.term, restarted.store.member.voted_for) == (2, "another")
 
 
 @pytest.mark.parametrize(
@@ -70,35 +70,35 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
 def test_a_small_commit_is_one_statement(tmp_path: Path, entries, value, statements) -> None:
     """Each statement releases the GIL, so a few small entries are committed by their INSERT alone. Whatever needs
     several statements is still one transaction."""
-    with closing(raised(Rig(tmp_path, wrap=Failing), LEVEL)) as one:
+    with closing(raised(Rig(tmp_path, wrap=Failing), LEVEL)) as node:
         for _ in range(entries):
-            one.append(put("k", value))
-        one.wrapped.statements.clear()
-        one.store.commit()
-        inside = one.wrapped.statements
-        assert statements in (None, len(inside))
-        assert statements == 1 or (inside[0], inside[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
-        with after_a_crash(one) as again:
-            assert again.log.last_index == one.log.last_index
+            node.append(put("k", value))
+        node.wrapped.statements.clear()
+        node.store.commit()
+        executed = node.wrapped.statements
+        assert statements in (None, len(executed))
+        assert statements == 1 or (executed[0], executed[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
+        with after_a_crash(node) as restarted:
+            assert restarted.log.last_index == node.log.last_index
 
 
 def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
     """Each commit syncs the write-ahead log. Deleted pages are not overwritten with zeros, and statement journals are
     not written to temporary files: each would write a large value once more."""
-    with rig(tmp_path) as one:
+    with rig(tmp_path) as node:
         for name, value in {"journal_mode": "wal", "synchronous": 2, "secure_delete": 0, "temp_store": 2}.items():
-            assert one.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
+            assert node.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
 
 
 def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> None:
     """After a large transaction, such as the installation of a snapshot, the write-ahead log soon shrinks again."""
     limit = log_bytes(4096)
-    with rig(tmp_path) as one:
-        one.perform(cmd.Update([(encode_key(number), bytes(1024 * 1024)) for number in range(40)]))
-        sizes = [len(one.wal())]
+    with rig(tmp_path) as node:
+        node.perform(cmd.Update([(encode_key(number), bytes(1024 * 1024)) for number in range(40)]))
+        sizes = [len(node.wal())]
         for number in range(2 * GATHER_ENTRIES):
-            one.put("small", number)
-            sizes.append(Path(f"{one.file}-wal").stat().st_size)
+            node.put("small", number)
+            sizes.append(Path(f"{node.file}-wal").stat().st_size)
         assert max(sizes) > limit
         assert sizes[-1] <= limit
 
@@ -107,39 +107,39 @@ def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> N
 def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     """When the state table is brought up to date, as for a backup, a configuration that it covers is written first.
     After a crash, nobody would look for it among the applied entries (thesis 4.1)."""
-    one = Rig(tmp_path, founders=["local", "other"])
-    one.put("k", 1)
-    one.perform_alone(cmd.Configuration(["local"], []))
-    index = one.log.last_index
-    one.store.member.set_members(schema.Members(index, ["local"], []))
-    one.store.flush()
-    with after_a_crash(one) as again:
-        assert again.store.applied.index == again.store.member.members.index == index
+    node = Rig(tmp_path, founders=["local", "other"])
+    node.put("k", 1)
+    node.perform_alone(cmd.Configuration(["local"], []))
+    index = node.log.last_index
+    node.store.member.set_members(schema.Members(index, ["local"], []))
+    node.store.flush()
+    with after_a_crash(node) as restarted:
+        assert restarted.store.applied.index == restarted.store.member.members.index == index
 
 
 def test_a_step_of_the_table_waits_for_the_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same holds for the steps that a node takes between its commits."""
+    """A routine update of the state table never stores an applied index whose configuration is not stored yet."""
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 1)
-    one = Rig(tmp_path, founders=["local", "other"])
-    one.put("k", 1)
-    one.perform_alone(cmd.Configuration(["local"], []))
-    index = one.log.last_index
-    one.store.member.set_members(schema.Members(index, ["local"], []))
-    assert one.store.table.due
-    one.store.update_table()
-    with after_a_crash(one) as again:
-        is_in_table = again.store.applied.index >= index
-        assert not is_in_table or again.store.member.members.index == index
+    node = Rig(tmp_path, founders=["local", "other"])
+    node.put("k", 1)
+    node.perform_alone(cmd.Configuration(["local"], []))
+    index = node.log.last_index
+    node.store.member.set_members(schema.Members(index, ["local"], []))
+    assert node.store.table.due
+    node.store.update_table()
+    with after_a_crash(node) as restarted:
+        is_in_table = restarted.store.applied.index >= index
+        assert not is_in_table or restarted.store.member.members.index == index
 
 
 def test_a_vote_in_a_term_that_is_already_stored_survives_a_crash(tmp_path: Path) -> None:
-    """A node may learn of a term first, and vote in it later (figure 2)."""
-    one = Rig(tmp_path)
+    """If a node stores a term first and votes in that term later, the vote survives a crash too (figure 2)."""
+    node = Rig(tmp_path)
     for voted_for in (None, "other"):
-        one.store.member.set_vote(5, voted_for)
-        one.store.commit()
-    with after_a_crash(one) as again:
-        assert (again.store.member.term, again.store.member.voted_for) == (5, "other")
+        node.store.member.set_vote(5, voted_for)
+        node.store.commit()
+    with after_a_crash(node) as restarted:
+        assert (restarted.store.member.term, restarted.store.member.voted_for) == (5, "other")
 
 
 def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
@@ -147,19 +147,20 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
     may join at its address (thesis 4.1)."""
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
-        made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
-    one = Rig(tmp_path / "n", founders=["local", "other"])
-    one.store.member.set_first_seen({"other": "a disk"})
-    one.install(made)
-    assert one.store.member.pins.node_ids == {}
-    with after_a_crash(one) as again:
-        assert again.store.member.members.voters == ["local"]
-        assert again.store.member.pins.node_ids == {}
+        taken = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
+    node = Rig(tmp_path / "n", founders=["local", "other"])
+    node.store.member.set_first_seen({"other": "a disk"})
+    node.install(taken)
+    assert node.store.member.pins.node_ids == {}
+    with after_a_crash(node) as restarted:
+        assert restarted.store.member.members.voters == ["local"]
+        assert restarted.store.member.pins.node_ids == {}
 
 
 def test_every_bit_of_a_row_counts() -> None:
     """If any bit of a row's numbers flips, the checksum changes."""
     masks = [0, *(1 << bit for bit in range(62))]
+    # All 63 variants of a number must give different checksums.
     assert len({schema.log_crc(70_001 ^ mask, 3, b"command", 70_000) for mask in masks}) == 63
     assert len({schema.log_crc(70_001, 3 ^ mask, b"command", 70_000) for mask in masks}) == 63
     assert len({schema.log_crc(70_001, 3, b"command", 70_000 ^ mask) for mask in masks}) == 63
@@ -170,18 +171,18 @@ def test_every_bit_of_a_row_counts() -> None:
 def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCaptureFixture, cut: bool) -> None:
     """A node can be closed before an appended entry or a truncation of its log is written. Its file can be opened
     again, and no error is logged."""
-    one = Rig(tmp_path)
+    node = Rig(tmp_path)
     for number in range(5):
-        one.perform(put("k", number))
-    last = one.log.last_index
-    one.append(put("k", "waits"))
+        node.perform(put("k", number))
+    last = node.log.last_index
+    node.append(put("k", "waits"))
     if cut:
-        one.store.commit()
-        one.log.truncate(last + 1)
-    one.close()
+        node.store.commit()
+        node.log.truncate(last + 1)
+    node.close()
     assert caplog.text == ""
-    with rig(tmp_path) as again:
-        assert again.content()["k"] in (4, "waits")
+    with rig(tmp_path) as restarted:
+        assert restarted.content()["k"] in (4, "waits")
 
 
 # -- restart, growth ------------------------------------------------------------------------------------------------
@@ -189,17 +190,17 @@ def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCapture
 
 def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
     """The state table follows the log closely, so a restart replays only a few hundred entries."""
-    one = Rig(tmp_path)
+    node = Rig(tmp_path)
     for number in range(0, 10 * GATHER_ENTRIES, 8):
-        one.commit([entry for each in range(number, number + 8) for entry in one.append(put(f"k{each % 50}", each))])
-        assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 9
-    expected = one.content()
-    with after_a_crash(one) as again:
-        assert list(again.content().items()) == list(expected.items()), "in insertion order"
-        assert 0 < again.replayed <= GATHER_ENTRIES + 9
-    with rig(tmp_path) as again:
-        assert again.replayed == 0, "closed properly: nothing to replay"
-        assert again.content() == expected
+        node.commit([entry for each in range(number, number + 8) for entry in node.append(put(f"k{each % 50}", each))])
+        assert node.log.last_index - node.store.applied.index <= GATHER_ENTRIES + 9
+    expected = node.content()
+    with after_a_crash(node) as restarted:
+        assert list(restarted.content().items()) == list(expected.items()), "in insertion order"
+        assert 0 < restarted.replayed <= GATHER_ENTRIES + 9
+    with rig(tmp_path) as restarted:
+        assert restarted.replayed == 0, "closed properly: nothing to replay"
+        assert restarted.content() == expected
 
 
 def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
@@ -207,42 +208,44 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
     them, nor for a checkpoint of many. A restart still has few entries to replay."""
     keys = 20_000
     rng = random.Random(1)
-    with rig(tmp_path) as one:
-        one.perform(cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)]))
+    with rig(tmp_path) as node:
+        node.perform(
+            cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)])
+        )
         for number in range(2 * GATHER_ENTRIES):
-            before = one.store.applied.index
-            one.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
-            assert one.store.applied.index - before <= 20, "about 64 keys"
-            assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
+            before = node.store.applied.index
+            node.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
+            assert node.store.applied.index - before <= 20, "about 64 keys"
+            assert node.log.last_index - node.store.applied.index <= GATHER_ENTRIES + 1
             if number > GATHER_ENTRIES + 64:  # the steps have begun
-                assert len(written(one.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
+                assert len(written(node.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
 
 
 def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
     inspection and a restart find the state after the step."""
     monkeypatch.setattr(state_table, "BATCH_ROWS", 3)
-    with rig(tmp_path / "node") as one:
+    with rig(tmp_path / "node") as node:
         large = "x" * 20_000
-        raised(one, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
-        one.perform(put("shrinks", large), put("grows", 1), *[put(f"k{number}", 1) for number in range(4)])
-        one.store.tidy()
-        one.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
-        one.perform(*[put(f"k{number}", 2) for number in range(4)])
+        raised(node, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
+        node.perform(put("shrinks", large), put("grows", 1), *[put(f"k{number}", 1) for number in range(4)])
+        node.store.tidy()
+        node.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
+        node.perform(*[put(f"k{number}", 2) for number in range(4)])
         images: list[Path] = []
-        one.store.file.space.fits = lambda pages: False
-        one.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
-        one.store.flush()
+        node.store.file.space.fits = lambda pages: False
+        node.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
+        node.store.flush()
         assert len(images) == 7, "two pieces of rewritten rows, and five of deletions"
         for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
             uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
             assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
             snapshot.check_source(uri)
-            with rig(path) as again:
-                assert (again.content(), again.machine.digest()) == (one.content(), one.machine.digest())
+            with rig(path) as restarted:
+                assert (restarted.content(), restarted.machine.digest()) == (node.content(), node.machine.digest())
                 counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]
-                assert again.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
-                assert not state_table.unfinished(again.connection)
+                assert restarted.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
+                assert not state_table.unfinished(restarted.connection)
 
 
 @pytest.mark.parametrize("then", ["room", "full at the next step", "full while deleting"])
@@ -261,11 +264,12 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
             return int(node.connection.execute("SELECT count(*) FROM state").fetchone()[0])
 
         def check(expected: int) -> None:
+            """Check that the table has `expected` rows, and that a snapshot and a restart see only the live keys."""
             assert rows(one) == expected
             path = image(tmp_path / "node", tmp_path / str(next(images)))
-            made = snapshot.create(f"{(path / FILE_NAME).as_uri()}?mode=ro", tmp_path / "snapshot")
-            with rig(path) as again:
-                assert again.content() == one.content() and rows(again) == made.keys == len(one.content())
+            taken = snapshot.create(f"{(path / FILE_NAME).as_uri()}?mode=ro", tmp_path / "snapshot")
+            with rig(path) as restarted:
+                assert restarted.content() == one.content() and rows(restarted) == taken.keys == len(one.content())
 
         for prefix, before, after in [("a/", 1200, 1100), ("b/", 1100, 1000)]:
             one.perform(cmd.DeletePrefix(prefix), put("d/3", prefix))
@@ -290,53 +294,58 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
 
 
 def test_a_leftover_name_may_be_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a key gets a new deadline while the row of its old one is left over, the new row stays, also after a crash."""
+    """If a key gets a new TTL while the row of its old TTL still awaits deletion, the new row is kept, also after a
+    crash.
+    """
     monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
-    with rig(tmp_path / "node") as one:
-        raised(one, 3).perform(*[cmd.Expiring(put(f"k{number}", 1), 1000, None) for number in range(300)])
-        one.store.flush()
-        one.perform(*[put(f"k{number}", 2) for number in range(300)])
-        one.store.write_changes()
-        assert len(one.store.table.leftover.names) == 300
-        one.perform(cmd.Expiring(put("k7", 3), 1000, None))
-        one.store.write_changes()
+    with rig(tmp_path / "node") as node:
+        raised(node, 3).perform(*[cmd.Expiring(put(f"k{number}", 1), 1000, None) for number in range(300)])
+        node.store.flush()
+        node.perform(*[put(f"k{number}", 2) for number in range(300)])
+        node.store.write_changes()
+        assert len(node.store.table.leftover.names) == 300
+        node.perform(cmd.Expiring(put("k7", 3), 1000, None))
+        node.store.write_changes()
         crashed = image(tmp_path / "node", tmp_path / "crashed")
-        digest = one.machine.digest()
+        digest = node.machine.digest()
     for path in (crashed, tmp_path / "node"):
-        with rig(path) as again:
-            assert again.machine.digest() == digest
+        with rig(path) as restarted:
+            assert restarted.machine.digest() == digest
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
-    """The step that applies the command neither deletes the rows nor hashes them. The next few writes do, and a crash
-    before that loses nothing."""
-    with rig(tmp_path / "node") as one:
+    """The step that applies a mass deletion neither deletes the rows nor updates the digest. The next few writes do,
+    and a crash before that loses nothing.
+    """
+    with rig(tmp_path / "node") as node:
         keys = [encode_key(f"old/{number}") for number in range(GATHER_ROWS_AGAIN + 1)]
-        one.perform(cmd.Update([(key, b"\x01") for key in keys]))
-        one.store.flush()
-        one.perform(cmd.DeletePrefix("old/"))
-        assert len(one.machine._digest._deleted) == len(keys) and one.machine.digest_is_slow()
+        node.perform(cmd.Update([(key, b"\x01") for key in keys]))
+        node.store.flush()
+        node.perform(cmd.DeletePrefix("old/"))
+        assert len(node.machine._digest._deleted) == len(keys) and node.machine.digest_is_slow()
         for number in range(REST_ENTRIES):
-            one.put("new", number)
-        assert one.store.applied.rows == len(keys) and not one.machine.digest_is_slow()
+            node.put("new", number)
+        assert node.store.applied.rows == len(keys) and not node.machine.digest_is_slow()
         with rig(image(tmp_path / "node", tmp_path / "crashed")) as crashed:
-            assert crashed.content() == one.content() == {"new": REST_ENTRIES - 1}
-        one.store.update_table()
-        assert one.store.applied.rows == len(state_of(one)) == 1
-        assert one.machine.digest() == reloaded(one.machine).digest()
+            assert crashed.content() == node.content() == {"new": REST_ENTRIES - 1}
+        node.store.update_table()
+        assert node.store.applied.rows == len(state_of(node)) == 1
+        assert node.machine.digest() == reloaded(node.machine).digest()
 
 
 @pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])
 def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int) -> None:
-    """In a small dict the same rows change again and again, so the changes gather, and each row is written once."""
-    with rig(tmp_path) as one:
+    """The changes of a small dict are buffered and then written in one step, so a row that changes often is written
+    once.
+    """
+    with rig(tmp_path) as node:
         gathered = 0
         moved = 0
         while not moved:
-            before = one.store.applied.index
-            one.perform(*[put(f"k{(gathered * 7 + each) % keys}", "x" * size) for each in range(5)])
+            before = node.store.applied.index
+            node.perform(*[put(f"k{(gathered * 7 + each) % keys}", "x" * size) for each in range(5)])
             gathered += 1
-            moved = one.store.applied.index - before
+            moved = node.store.applied.index - before
         assert moved >= gathered - 1 and gathered * 5 * size > min(keys * size, GATHER_BYTES)
 
 
@@ -345,131 +354,132 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
     """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
     gather in memory."""
     size = 256 * 1024
-    with rig(tmp_path) as one:
+    with rig(tmp_path) as node:
         for number in range(160 // at_once):
-            before = one.store.applied.index
+            before = node.store.applied.index
             puts = [put(f"k{(number * at_once + each) % 60}", "x" * size) for each in range(at_once)]
-            one.commit([entry for each in puts for entry in one.append(each)])
-            moved = one.store.applied.index - before
+            node.commit([entry for each in puts for entry in node.append(each)])
+            moved = node.store.applied.index - before
             assert moved * size <= STEP_BYTES + at_once * size
-            assert (one.log.last_index - one.store.applied.index) * size <= GATHER_BYTES + 2 * at_once * size
-        assert one.store.applied.index > 50, "enough has gathered"
+            assert (node.log.last_index - node.store.applied.index) * size <= GATHER_BYTES + 2 * at_once * size
+        assert node.store.applied.index > 50, "enough has gathered"
 
 
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("log_retain", [0, 1000])
 def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
     """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""
-    with rig(tmp_path, log_retain=log_retain) as one:
+    with rig(tmp_path, log_retain=log_retain) as node:
         sizes: list[int] = []
         for number in range(0, 50_000, 10):
-            one.append(*[put(f"k{each % 10}", each) for each in range(number, number + 10)])
+            node.append(*[put(f"k{each % 10}", each) for each in range(number, number + 10)])
             if number % 50 == 40:
-                one.commit(one.log.entries_from(one.machine.applied_index + 1, 1 << 62))
+                node.commit(node.log.entries_from(node.machine.applied_index + 1, 1 << 62))
             if number % 10_000 == 9_990:
-                sizes.append(one.file.stat().st_size)
-                assert Path(f"{one.file}-wal").stat().st_size < 6 * 1024 * 1024
-                assert len(one.log) <= log_retain + 5 * (GATHER_ENTRIES + 1)
+                sizes.append(node.file.stat().st_size)
+                assert Path(f"{node.file}-wal").stat().st_size < 6 * 1024 * 1024
+                assert len(node.log) <= log_retain + 5 * (GATHER_ENTRIES + 1)
         assert max(sizes) < 2 * 1024 * 1024
-        (rows,) = one.connection.execute("SELECT count(*) FROM log").fetchone()
-        assert rows == len(one.log)
+        (rows,) = node.connection.execute("SELECT count(*) FROM log").fetchone()
+        assert rows == len(node.log)
 
 
 def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log keeps as many bytes of entries as it may, and deletes only what exceeds them, so a follower that lags a
     little finds the rest."""
     monkeypatch.setattr(log, "LOG_RETAIN_BYTES", 100_000)
-    with rig(tmp_path, log_retain=10_000) as one:
+    with rig(tmp_path, log_retain=10_000) as node:
         for number in range(2 * GATHER_ENTRIES):
-            one.put_many(f"k{number % 10}", 1, "x" * 1000)
+            node.put_many(f"k{number % 10}", 1, "x" * 1000)
             if number > 100:
-                assert one.log.bytes > 98_000
-        assert one.log.bytes < 102_000, "the state table covers more than that"
-        one.put_many("k", GATHER_ENTRIES, "x" * 1000)
-        one.put_many("k", 1)
-        one.put_many("k", 1)
-        assert 98_000 < one.log.bytes < 102_000
+                assert node.log.bytes > 98_000
+        assert node.log.bytes < 102_000, "the state table covers more than that"
+        node.put_many("k", GATHER_ENTRIES, "x" * 1000)
+        node.put_many("k", 1)
+        node.put_many("k", 1)
+        # The log stays at its limit while more entries are written.
+        assert 98_000 < node.log.bytes < 102_000
 
 
 def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
     """The log keeps all entries that the state table does not cover yet, and those that a follower needs after a
     snapshot."""
-    with rig(tmp_path) as one:
-        one.put("k", -1)
-        one.store.wanted_after = {"one": 5, "another": 3}
+    with rig(tmp_path) as node:
+        node.put("k", -1)
+        node.store.wanted_after = {"one": 5, "another": 3}
         for _ in range(GATHER_ENTRIES):
-            one.put_many("k", 4)
-            assert one.log.start.index <= min(one.store.applied.index, 3)
-        assert [entry.index for entry in one.log.entries_from(4, 1 << 20)][:2] == [4, 5]
-        one.store.wanted_after.clear()
+            node.put_many("k", 4)
+            assert node.log.start.index <= min(node.store.applied.index, 3)
+        assert [entry.index for entry in node.log.entries_from(4, 1 << 20)][:2] == [4, 5]
+        node.store.wanted_after.clear()
         for _ in range(GATHER_ENTRIES // 2):
-            one.put_many("k", 4)
-            assert one.log.start.index <= one.store.applied.index
-            (first,) = one.connection.execute("SELECT min(idx) FROM log").fetchone()
-            assert first == one.log.start.index + 1
-        assert one.log.start.index == one.store.applied.index
+            node.put_many("k", 4)
+            assert node.log.start.index <= node.store.applied.index
+            (first,) = node.connection.execute("SELECT min(idx) FROM log").fetchone()
+            assert first == node.log.start.index + 1
+        assert node.log.start.index == node.store.applied.index
 
 
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
     """One commit deletes a limited number of log entries, however many there are to delete."""
-    with rig(tmp_path, log_retain=10**6) as one:
-        one.put_many("k", COMPACT_STEP + 1000)
-        while one.store.applied.index <= COMPACT_STEP + 500:
-            one.put_many("k", 20)
-        one.store.log_retain = 0
-        start = one.log.start.index
-        while one.log.start.index == start:
-            one.put_many("k", 50)
-        assert one.log.start.index - start <= COMPACT_STEP
+    with rig(tmp_path, log_retain=10**6) as node:
+        node.put_many("k", COMPACT_STEP + 1000)
+        while node.store.applied.index <= COMPACT_STEP + 500:
+            node.put_many("k", 20)
+        node.store.log_retain = 0
+        start = node.log.start.index
+        while node.log.start.index == start:
+            node.put_many("k", 50)
+        assert node.log.start.index - start <= COMPACT_STEP
 
 
 def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the most recent entries are in memory. Older ones are read from SQLite, and are the same."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 100_000)
-    with rig(tmp_path, log_retain=10**6) as one:
-        entries = [entry for _ in range(50) for entry in one.put_many("k", 20, "x" * 1000)]
-        held = sum(len(entry.command) + log.OVERHEAD for entry in one.log._memory)
-        unflushed = one.log.last_index - one.store.applied.index
+    with rig(tmp_path, log_retain=10**6) as node:
+        entries = [entry for _ in range(50) for entry in node.put_many("k", 20, "x" * 1000)]
+        held = sum(len(entry.command) + log.OVERHEAD for entry in node.log._memory)
+        unflushed = node.log.last_index - node.store.applied.index
         assert held <= 100_000 + unflushed * 1200
         found: list[Entry] = []
         while len(found) < len(entries):
-            found += one.log.entries_from(len(found) + 1, 50_000)
+            found += node.log.entries_from(len(found) + 1, 50_000)
         assert found == entries
         for index in (1, len(entries) - 3):
             for length in range(3):
-                assert one.log.entries_from(index, 50_000, index + length - 1) == entries[index - 1 :][:length]
-        assert one.log.term_at(1) == 1
-        assert sum(len(entry.command) for entry in one.log.entries_from(1, 50_000)) <= 50_000
+                assert node.log.entries_from(index, 50_000, index + length - 1) == entries[index - 1 :][:length]
+        assert node.log.term_at(1) == 1
+        assert sum(len(entry.command) for entry in node.log.entries_from(1, 50_000)) <= 50_000
 
 
 def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node's thread reads at most a few hundred old entries at once, however small they are."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
-    with rig(tmp_path, log_retain=10**6) as one:
-        entries = one.put_many("k", 1000)
-        one.put_many("k", 1)  # the others leave memory
-        assert one.log.entries_from(1, 1 << 20) == entries[:256]
+    with rig(tmp_path, log_retain=10**6) as node:
+        entries = node.put_many("k", 1000)
+        node.put_many("k", 1)  # the others leave memory
+        assert node.log.entries_from(1, 1 << 20) == entries[:256]
 
 
 def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An entry that is not yet on disk stays in memory, however large it is."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
-    with rig(tmp_path) as one:
-        entries = [entry for number in range(20) for entry in one.append(put(f"k{number}", "x" * 1000))]
-        one.log.release_memory(one.log.last_index)
-        assert one.log.entries_from(1, 1 << 62) == entries
-        one.store.commit()
-        assert one.log.entries_from(1, 1 << 62) == entries
+    with rig(tmp_path) as node:
+        entries = [entry for number in range(20) for entry in node.append(put(f"k{number}", "x" * 1000))]
+        node.log.release_memory(node.log.last_index)
+        assert node.log.entries_from(1, 1 << 62) == entries
+        node.store.commit()
+        assert node.log.entries_from(1, 1 << 62) == entries
 
 
 def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
     """The log refuses an entry that would leave a gap, and the term never decreases (figure 2, persistent state)."""
-    with rig(tmp_path) as one:
-        one.store.member.set_vote(2, None)
+    with rig(tmp_path) as node:
+        node.store.member.set_vote(2, None)
         with pytest.raises(AssertionError, match="never goes back"):
-            one.store.member.set_vote(1, None)
+            node.store.member.set_vote(1, None)
         with pytest.raises(AssertionError, match="contiguous"):
-            one.log.append([Entry(2, 1, cmd.NO_OP)])
+            node.log.append([Entry(2, 1, cmd.NO_OP)])
 
 
 # -- snapshots ------------------------------------------------------------------------------------------------------
@@ -477,58 +487,62 @@ def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
 
 def filled(path: Path) -> Rig:
     """Return a rig whose state table has 300 keys, and whose log has some more entries."""
-    one = Rig(path)
-    one.perform(*[put(f"k{number}", "v" * (number % 200)) for number in range(300)])
-    one.put_many("k", GATHER_ENTRIES)
-    one.put_many("k", 20)
-    return one
+    node = Rig(path)
+    node.perform(*[put(f"k{number}", "v" * (number % 200)) for number in range(300)])
+    node.put_many("k", GATHER_ENTRIES)
+    node.put_many("k", 20)
+    return node
 
 
-def state_of(one: Rig) -> dict[Any, Any]:
+def state_of(node: Rig) -> dict[Any, Any]:
     """Return the content of the state table alone."""
     machine = StateMachine(DEFAULT_CODEC)
-    one.store.load_into(machine)
+    node.store.load_into(machine)
     return {key: (item.value, item.revision, item.position) for key, item in machine.items.items()}
 
 
 def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
     """A snapshot contains the state at its index. A node that installs it has that state, even after a crash (figure
     13)."""
-    one = filled(tmp_path / "from")
-    made = snapshot.create(one.store.file.uri, tmp_path / "snapshot")
-    assert snapshot.check(made.path) == made
-    assert (made.index, made.term) == (one.store.applied.index, one.store.applied.term)
-    expected = state_of(one)
-    one.close()
+    node = filled(tmp_path / "from")
+    taken = snapshot.create(node.store.file.uri, tmp_path / "snapshot")
+    assert snapshot.check(taken.path) == taken
+    assert (taken.index, taken.term) == (node.store.applied.index, node.store.applied.term)
+    expected = state_of(node)
+    node.close()
     other = Rig(tmp_path / "to")
     other.perform(put("old", 1))
     other.store.member.set_vote(5, "somebody")
     other.store.commit()
     for _ in range(2):  # the second time is harmless
-        other.install(made)
+        other.install(taken)
         assert state_of(other) == expected
-        assert (other.log.start.index, other.log.last_index, len(other.log)) == (made.index, made.index, 0)
-        assert other.log.term_at(made.index) == made.term
-    with after_a_crash(other) as again:
-        assert state_of(again) == expected
-        assert (again.store.member.term, again.store.member.voted_for) == (5, "somebody"), "the vote is the node's own"
-        assert again.log.last_index == made.index
+        assert (other.log.start.index, other.log.last_index, len(other.log)) == (taken.index, taken.index, 0)
+        assert other.log.term_at(taken.index) == taken.term
+    with after_a_crash(other) as restarted:
+        assert state_of(restarted) == expected
+        assert (restarted.store.member.term, restarted.store.member.voted_for) == (5, "somebody"), (
+            "the vote is the node's own"
+        )
+        assert restarted.log.last_index == taken.index
 
 
 def test_a_node_opens_after_a_crash_at_the_end_of_an_install(tmp_path: Path) -> None:
-    """The snapshot has replaced a longer log, and the high-water mark still has the old length. No entry is lost."""
+    """A node crashes after a snapshot has replaced a longer log, but before its high-water mark is updated. It restarts
+    with the snapshot's state, instead of reporting lost entries.
+    """
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
-        made = source.snapshot(tmp_path / "snapshot")
-    one = Rig(tmp_path / "n", wrap=Failing)
-    one.store.member.set_vote(2, None)
-    one.log.append([Entry(index, 2, cmd.NO_OP) for index in range(1, 10)])
-    one.store.commit()
-    one.wrapped.fails = "DETACH"
+        taken = source.snapshot(tmp_path / "snapshot")
+    node = Rig(tmp_path / "n", wrap=Failing)
+    node.store.member.set_vote(2, None)
+    node.log.append([Entry(index, 2, cmd.NO_OP) for index in range(1, 10)])
+    node.store.commit()
+    node.wrapped.fails = "DETACH"
     with pytest.raises(StorageError):
-        one.install(made)
-    with after_a_crash(one) as again:
-        assert (again.content(), again.log.last_index) == ({"k": 1}, made.index)
+        node.install(taken)
+    with after_a_crash(node) as restarted:
+        assert (restarted.content(), restarted.log.last_index) == ({"k": 1}, taken.index)
 
 
 _INSTALL = """
@@ -552,10 +566,10 @@ print((most() - before) // 1024)
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
     """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for
     another."""
-    with rig(tmp_path / "n") as made:
+    with rig(tmp_path / "n") as taken:
         for number in range(48):
-            made.put(f"k{number}", "x" * 1024 * 1024)
-        made.snapshot(tmp_path / "snapshot")
+            taken.put(f"k{number}", "x" * 1024 * 1024)
+        taken.snapshot(tmp_path / "snapshot")
     command = [sys.executable, "-c", _INSTALL, str(tmp_path / "n" / FILE_NAME), str(tmp_path / "snapshot")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True)
     assert int(done.stdout) < 24, "MiB"
@@ -563,23 +577,23 @@ def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None
 
 def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     """A snapshot taken during writes contains the state at one applied index."""
-    one = filled(tmp_path / "n")
-    states = {one.store.applied.index: state_of(one)}
+    node = filled(tmp_path / "n")
+    states = {node.store.applied.index: state_of(node)}
 
     def take() -> list[snapshot.Snapshot]:
-        return [snapshot.create(one.store.file.uri, tmp_path / f"snapshot{number}") for number in range(5)]
+        return [snapshot.create(node.store.file.uri, tmp_path / f"snapshot{number}") for number in range(5)]
 
     with ThreadPoolExecutor(1) as background:
         taking = background.submit(take)
         number = 0
         while not taking.done() or number < 3 * GATHER_ENTRIES:
             number += 1
-            one.put(f"k{number % 40}", number)
-            if one.store.applied.index not in states:
-                states[one.store.applied.index] = state_of(one)
-        made = taking.result()
-    one.close()
-    for each in made:
+            node.put(f"k{number % 40}", number)
+            if node.store.applied.index not in states:
+                states[node.store.applied.index] = state_of(node)
+        taken = taking.result()
+    node.close()
+    for each in taken:
         with rig(tmp_path / f"to{each.index}") as other:
             other.store.member.set_vote(1, None)  # the leader's term comes with the snapshot
             other.install(each)
@@ -587,8 +601,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
 
 
 def test_a_write_waits_for_a_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program that reads the file sometimes takes SQLite's write lock. The node's next commit waits for it, and does
-    not fail."""
+    """If another program briefly holds SQLite's write lock, the node's commit waits for the lock instead of failing."""
     monkeypatch.setattr("replidict.storage.database.BUSY_TIMEOUT", 60.0)
     with (
         rig(tmp_path) as node,

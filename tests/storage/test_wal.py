@@ -44,11 +44,11 @@ def growing(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, tuple[
     over."""
     path = tmp_path_factory.mktemp("growing")
     images = []
-    with rig(path / "n") as one:
-        one.put("first", 0)
+    with rig(path / "n") as node:
+        node.put("first", 0)
         for number in range(6):
-            one.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
-            images.append((image(path / "n", path / f"image{number}"), one.everything()))
+            node.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
+            images.append((image(path / "n", path / f"image{number}"), node.everything()))
     return images
 
 
@@ -73,16 +73,16 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
     all or nothing of the next one."""
     rng = random.Random(7)
     seen = set()
-    for (one, everything), (following, with_next) in pairwise(growing):
-        before = written((one / WAL).read_bytes())
+    for (node, everything), (following, with_next) in pairwise(growing):
+        before = written((node / WAL).read_bytes())
         after = written((following / WAL).read_bytes())
-        assert after.startswith(before) and (one / FILE_NAME).read_bytes() == (following / FILE_NAME).read_bytes()
+        assert after.startswith(before) and (node / FILE_NAME).read_bytes() == (following / FILE_NAME).read_bytes()
         ends = list(torn_ends(before, after, rng))
         for torn in ends:
             (tmp_path / WAL).write_bytes(torn)
             assert check_wal(tmp_path / FILE_NAME) is None, "a torn end is no damage"
         for torn in [ends[0], *rng.sample(ends, min(len(ends), 12))]:
-            copy = image(one, tmp_path / "n")
+            copy = image(node, tmp_path / "n")
             (copy / WAL).write_bytes(torn + rng.choice([b"", bytes(MADE_BYTES - len(torn))]))
             assert check_wal(copy / FILE_NAME) is None
             with rig(copy) as opened:
@@ -104,13 +104,13 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
 
     path = tmp_path / "n"
     for size in (100_000, 20_000):
-        with rig(path) as one:
-            one.put("k", size)
+        with rig(path) as node:
+            node.put("k", size)
             path = image(path, tmp_path / str(size))
-            acknowledged = one.everything()
-            before = one.wal()
-            one.put("lost", b"x" * size)
-            (path / WAL).write_bytes(lose_first_frame(before, one.wal()))
+            acknowledged = node.everything()
+            before = node.wal()
+            node.put("lost", b"x" * size)
+            (path / WAL).write_bytes(lose_first_frame(before, node.wal()))
     assert verdict(path, acknowledged) == "whole"
 
 
@@ -139,16 +139,16 @@ def test_damage_before_the_last_transaction_is_seen(
 
 def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
     """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
-    with rig(tmp_path / "n") as one:
-        one.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
-        one.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+    with rig(tmp_path / "n") as node:
+        node.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
+        node.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         for number in range(5):
-            one.put("k", number)
+            node.put("k", number)
             copy = image(tmp_path / "n", tmp_path / "copy")
             left_over = (copy / WAL).read_bytes()[len(written((copy / WAL).read_bytes())) :]
             assert any(left_over)
             assert check_wal(copy / FILE_NAME) is None
-            assert verdict(copy, one.everything()) == "whole"
+            assert verdict(copy, node.everything()) == "whole"
 
 
 def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
@@ -163,7 +163,9 @@ def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
 
 
 def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
-    """SQLite's sync ends in the disk's cache there."""
+    """On macOS, SQLite's sync stops in the disk's cache, so the node syncs the write-ahead log itself after each
+    commit.
+    """
     monkeypatch.setattr(write_ahead_log, "FSYNC_STOPS_IN_CACHE", True)
     synced = []
 
@@ -173,8 +175,8 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
         if (tmp_path / WAL).exists() and os.path.samestat(os.fstat(descriptor), (tmp_path / WAL).stat()):
             synced.append((tmp_path / WAL).read_bytes())
 
-    with around_syncs(noting), rig(tmp_path) as one:
-        for write in (partial(one.put, "k", 1), partial(one.put, "k", 2), one.store.flush):
+    with around_syncs(noting), rig(tmp_path) as node:
+        for write in (partial(node.put, "k", 1), partial(node.put, "k", 2), node.store.flush):
             synced.clear()
             write()
             assert synced[-1] == (tmp_path / WAL).read_bytes()
@@ -183,39 +185,42 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
 def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
     """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
     before anything is written to it."""
-    with rig(tmp_path / "n") as one:
+    with rig(tmp_path / "n") as node:
         made = image(tmp_path / "n", tmp_path / "made")
         assert not any((made / WAL).read_bytes())
-        assert verdict(made, one.everything()) == "whole"
+        assert verdict(made, node.everything()) == "whole"
         for number in range(1500):
-            one.put(f"k{number}", number)
+            node.put(f"k{number}", number)
         assert (tmp_path / "n" / WAL).stat().st_size == MADE_BYTES
 
 
 def test_zeros_are_written_only_shortly_ahead_of_the_frames(tmp_path, monkeypatch):
-    """A short run doesn't pay for filling the whole log. A long one writes each block once, before it is needed."""
+    """The write-ahead log is filled with zeros only shortly ahead of its frames, so a short run doesn't pay for the
+    whole file. Each block is filled once, and no frame is overwritten.
+    """
     filled = []
 
     def write_at(descriptor, data, offset):
-        assert offset >= len(written(one.wal()))
+        assert offset >= len(written(node.wal()))
         filled.extend(range(offset, offset + len(data), 4096))
         return os.pwrite(descriptor, data, offset)
 
     monkeypatch.setattr(write_ahead_log, "write_at", write_at)
-    with rig(tmp_path / "n") as one:
-        one.put("k", 0)
+    with rig(tmp_path / "n") as node:
+        node.put("k", 0)
         assert 0 < len(filled) * 4096 <= MADE_BYTES // 16
         for number in range(200):
-            one.put("k", number)
+            node.put("k", number)
         assert filled == [*range(filled[0], filled[-1] + 1, 4096)]
-        assert filled[-1] > len(written(one.wal())) > MADE_BYTES // 8
-        assert verdict(image(tmp_path / "n", tmp_path / "copy"), one.everything()) == "whole"
+        assert filled[-1] > len(written(node.wal())) > MADE_BYTES // 8
+        assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
 
 
 # -- the high-water mark --------------------------------------------------------------------------------------------
 
 
 def marked(path: Path, *noted: tuple[int, str | None, int, int]) -> HighWaterMark:
+    """Write a high-water mark with these (term, vote, truncations, last index) records, and open it again."""
     with closing(HighWaterMark(path)) as mark:
         for each in noted:
             mark.note(Vote(*each[:3]), each[3])
@@ -268,30 +273,30 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     with rig(tmp_path / "source") as source:
         source.put_many("s", 600)
         made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
-    one = Rig(tmp_path / "n", log_retain=10**6)
+    node = Rig(tmp_path / "n", log_retain=10**6)
     term = 1
     marks = list[bytes]()
     for number in range(40):
         match rng.randrange(6):
             case 0:
                 term += 1
-                one.store.member.set_vote(term, rng.choice([None, "a", "b"]))
-            case 1 if one.log.last_index > one.machine.applied_index:
-                one.log.truncate(rng.randrange(one.machine.applied_index, one.log.last_index) + 1)
-            case 2 if number > 20 and one.log.start.index < made.index:
-                one.store.commit()
-                one.install(made)
+                node.store.member.set_vote(term, rng.choice([None, "a", "b"]))
+            case 1 if node.log.last_index > node.machine.applied_index:
+                node.log.truncate(rng.randrange(node.machine.applied_index, node.log.last_index) + 1)
+            case 2 if number > 20 and node.log.start.index < made.index:
+                node.store.commit()
+                node.install(made)
             case _:
-                one.store.member.set_vote(
-                    max(term, one.store.member.term),
-                    one.store.member.voted_for if term == one.store.member.term else None,
+                node.store.member.set_vote(
+                    max(term, node.store.member.term),
+                    node.store.member.voted_for if term == node.store.member.term else None,
                 )
-                one.log.append([Entry(one.log.last_index + 1, term, NO_OP)])
+                node.log.append([Entry(node.log.last_index + 1, term, NO_OP)])
         if rng.random() < 0.5:
-            one.store.commit()
+            node.store.commit()
         copy = image(tmp_path / "n", tmp_path / "copy")
         marks.append((copy / "mark").read_bytes())
         (copy / "mark").write_bytes(rng.choice(marks[-5:]))
-        Rig(copy, log_retain=10**6).close()
-    one.close()
+        Rig(copy, log_retain=10**6).close()  # raises if the database is behind its mark
+    node.close()
     Rig(tmp_path / "n", log_retain=10**6).close()
