@@ -73,9 +73,8 @@ def show(result: Result, lines: int) -> str:
             "",
             f"seed {result.seed} on {result.nodes} nodes: {result.violation}",
             f"again: python -m tests.simulator --start {result.seed} --seeds 1 --nodes {result.nodes} "
-            f"--{'' if result.changing else 'no-'}changing --seconds {result.seconds:g}"
-            + " --connected"
-            * result.connected,
+            f"--{'' if result.changing else 'no-'}changing --{'' if result.aimed else 'no-'}aimed "
+            f"--seconds {result.seconds:g}{' --connected' if result.connected else ''}",
         ]
     )
 
@@ -129,6 +128,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--changing", action=argparse.BooleanOptionalAction, help="change the members, or not; by default the seed says"
     )
+    parser.add_argument(
+        "--aimed", action=argparse.BooleanOptionalAction, help="aim faults at events, or not; by default in odd seeds"
+    )
     parser.add_argument("--connected", action="store_true", help="put the clients in connected processes")
     parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds a seed")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
@@ -148,7 +150,7 @@ def main(arguments: list[str] | None = None) -> int:
     results: list[Result] = []
     settings = {
         "nodes": options.nodes, "changing": options.changing, "seconds": options.seconds, "without": options.without,
-        "keep_trace": None if options.whole_trace else 400, "connected": options.connected,
+        "keep_trace": None if options.whole_trace else 400, "connected": options.connected, "aimed": options.aimed,
     }  # fmt: skip
     for result in run_seeds(range(options.start, options.start + options.seeds), options.jobs, **settings):
         results.append(result)

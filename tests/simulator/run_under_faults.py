@@ -18,6 +18,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.simulate import _quiet
 from tests.simulator import limits, mutants
+from tests.simulator.aimed_faults import SMALL_CHUNKS, AimedFaults, with_frequent_snapshots
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import Client, History, Workload, complete_history
@@ -39,6 +40,7 @@ class Result:
     changing: bool
     seconds: float
     connected: bool = False
+    aimed: bool = False
     violation: Violation | None = None
     digest: str = ""
     trace: list[str] = field(default_factory=list)
@@ -111,14 +113,15 @@ def simulate(
     nodes: int | None = None,
     changing: bool | None = None,
     connected: bool = False,
+    aimed: bool | None = False,
     seconds: float = 60.0,
     kinds: list[str] | None = None,
     keep_trace: int | None = 400,
     without: str | None = None,
 ) -> Result:
     """Run one seed. `changing` says whether the members change. With `connected`, the clients are in connected
-    processes, and all nodes run this release. Violations and unexpected errors are returned in the result, not
-    raised."""
+    processes, and all nodes run this release. With `aimed`, faults are also aimed at events; None does that for odd
+    seeds. Violations and unexpected errors are returned in the result, not raised."""
     began = time.process_time()
     rng = random.Random(f"seed {seed}")
     drawn = rng.random() < 0.5
@@ -128,7 +131,11 @@ def simulate(
     options = _draw_options(rng, seed)
     workload = _draw_workload(rng, nodes)
     constants = limits.draw(rng, nodes)
-    result = Result(seed, nodes, changing, seconds, connected)
+    aimed = seed % 2 == 1 if aimed is None else aimed
+    if aimed:
+        options = with_frequent_snapshots(options)
+        constants.append(SMALL_CHUNKS)
+    result = Result(seed, nodes, changing, seconds, connected, aimed)
     with (
         limits.in_force(constants),
         mutants.without(without),
@@ -143,19 +150,20 @@ def simulate(
             cluster, random.Random(f"seed {seed} faults"), drift=drift, kinds=kinds,
             changes=operator.kinds if changing else None,
         )  # fmt: skip
+        nemeses = [nemesis, AimedFaults(cluster, random.Random(f"seed {seed} aims"))] if aimed else [nemesis]
         cluster.trace.note("seed", str(seed), f"{options} {workload} {nemesis.kinds} every {nemesis.interval}")
         cluster.trace.note("seed", "limits", {name: value for _, name, value in constants})
         history = History()
         try:
             watchers = Watchers(cluster, workload.keys, random.Random(f"seed {seed} watchers"))
             programs = ConnectedPrograms(cluster, workload, history) if connected else None
-            _run(cluster, nemesis, operator, upgrades, workload, history, seconds, watchers, programs)
+            _run(cluster, nemeses, operator, upgrades, workload, history, seconds, watchers, programs)
         except Violation as violation:
             result.violation = violation
         result.digest = cluster.trace.digest()
         if result.violation is not None or keep_trace is None:
             result.trace = cluster.trace.lines()
-        result.faults = nemesis.counts
+        result.faults = sum((each.counts for each in nemeses), Counter())
         told = history.told
         result.counts = Counter(
             **cluster.counters, messages=cluster.network.messages, cuts=cluster.network.cuts, writes=told.done,
@@ -181,8 +189,8 @@ def _draw_world(cluster: Cluster, rng: random.Random) -> None:
 
 
 def _run(
-    cluster: Cluster, nemesis: AllFaults, operator: Operator, upgrades: Upgrades, workload: Workload, history: History,
-    seconds: float, watchers: Watchers, programs: ConnectedPrograms | None,
+    cluster: Cluster, nemeses: list[AllFaults], operator: Operator, upgrades: Upgrades, workload: Workload,
+    history: History, seconds: float, watchers: Watchers, programs: ConnectedPrograms | None,
 ) -> None:  # fmt: skip
     clients: list[Client] = []
 
@@ -204,8 +212,9 @@ def _run(
             cluster.on_machine.append(add)
     upgrades.start()
     cluster.start()
-    nemesis.start()
-    nemesis.revive()
+    for nemesis in nemeses:
+        nemesis.start()
+    nemeses[0].revive()
     cluster.loop.run_until(seconds)
     for client in clients:
         client.stop()
@@ -215,7 +224,8 @@ def _run(
     if programs is not None:
         programs.stop()
     cluster.trace.note("nemesis", "stop")
-    nemesis.stop()
+    for nemesis in nemeses:
+        nemesis.stop()
     upgrades.finish()
     heal(cluster, history, operator)
     if programs is not None:

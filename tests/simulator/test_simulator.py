@@ -14,7 +14,7 @@ import pytest
 from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import AddMember, AppendEntries
 from replidict.options import Options
-from tests.simulator import Result, run_under_faults, simulate
+from tests.simulator import Result, aimed_faults, run_under_faults, simulate
 from tests.simulator.__main__ import main, show, summary
 from tests.simulator.clients import Workload
 from tests.simulator.disk import disk_of
@@ -29,22 +29,50 @@ pytestmark = pytest.mark.simulated
 SECONDS = float(os.environ.get("REPLIDICT_SIMULATE_SECONDS", "30"))
 """How long to try random seeds, in seconds of real time. CI uses 60."""
 
+FIRST_SEED = int(os.environ.get("REPLIDICT_FIRST_SEED", "0"))
+"""The first of the random seeds."""
+
 ROOT = Path(__file__).parents[2]
 
 
-def test_no_seed_breaks_a_promise() -> None:
+def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
     """All invariants hold while machines crash and pause, disks fail, networks split, clocks drift and members
-    change."""
+    change. Even the slowest machine runs two seeds: one with aimed faults, and one without."""
+    with capsys.disabled():
+        print(f"\nrandom seeds from {FIRST_SEED} on; again: python -m tests.simulator --start {FIRST_SEED}")
     began = time.monotonic()
-    seed = 0
     results = list[Result]()
-    while time.monotonic() - began < SECONDS:
-        result = simulate(seed)
+    while len(results) < 2 or time.monotonic() - began < SECONDS:
+        result = simulate(FIRST_SEED + len(results), aimed=None)
         assert result.violation is None, show(result, 100)
         results.append(result)
-        seed += 1
     print(summary(results, time.monotonic() - began))
-    assert len(results) < 20 or {result.changing for result in results} == {False, True}
+    assert {result.aimed for result in results} == {False, True}
+    assert any(result.faults and result.counts["writes"] for result in results)
+
+
+def test_the_seed_says_whether_members_change_and_faults_are_aimed() -> None:
+    results = [simulate(seed, nodes=3, aimed=None, seconds=0) for seed in (0, 1, 2, 5)]
+    assert len({(result.changing, result.aimed) for result in results}) == 4
+
+
+def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(aimed_faults, "CHANCE", 1.0)
+    missed = {"aimed at a snapshot", "aimed at an election", "aimed at a change of the members"}
+    for seed in range(2, 22):
+        result = simulate(seed, nodes=3, aimed=True, changing=True, seconds=6, kinds=["add a reader"])
+        assert result.violation is None, show(result, 100)
+        missed -= result.faults.keys()
+        if not missed:
+            break
+    assert not missed
+
+
+def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -> None:
+    result = simulate(2, aimed=True, seconds=1, keep_trace=None)
+    arguments = show(result, 1).split("again: python -m tests.simulator ")[1].split()
+    assert main([*arguments, "--jobs", "1", "--whole-trace"]) == 0
+    assert capsys.readouterr().out.startswith("\n".join(result.trace))
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
