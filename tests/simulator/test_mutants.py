@@ -19,10 +19,10 @@ FOUND_BY = {
     "granted-to-one": 1, "hand-over-before-leaving": 1, "in-force-after-a-restart": 1, "in-force-when-appended": 1,
     "keys-before-answers": 5, "learners-do-not-count": 1, "learners-first": 1, "never-go-back-to-older-members": 2,
     "no-updates-from-a-node-that-is-behind": 2, "one-change-at-a-time": 1, "one-vote-a-term": 2,
-    "operations-never-raise": 1, "refuse-before-it-is-proposed": 4, "refuse-only-what-was-not-sent": 2,
-    "remember-what-was-dropped": 2, "resumed-copies-follow-their-leases": 1, "resumed-copies-get-new-deadlines": 1,
-    "send-again-what-may-be-lost": 3, "state-and-index-in-one-transaction": 3, "votes-of-this-election-only": 1,
-    "who-gives-up-gives-back": 1,
+    "operations-never-raise": 1, "queries-wait-for-the-read-index": 2, "refuse-before-it-is-proposed": 4,
+    "refuse-only-what-was-not-sent": 2, "remember-what-was-dropped": 2, "resumed-copies-follow-their-leases": 1,
+    "resumed-copies-get-new-deadlines": 1, "send-again-what-may-be-lost": 3, "state-and-index-in-one-transaction": 3,
+    "votes-of-this-election-only": 1, "who-gives-up-gives-back": 1,
 }  # fmt: skip
 """The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried, and
