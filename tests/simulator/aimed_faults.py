@@ -14,6 +14,7 @@ from functools import partial
 from replidict.messages.peer_messages import AppendEntries, Message, RequestVote, SnapshotChunk, TimeoutNow, VoteReply
 from replidict.options import Options
 from replidict.raft import install_snapshot
+from replidict.storage.state import state_table
 from replidict.testing.simulator.machine import Machine, World
 from tests.simulator.all_faults import AllFaults
 
@@ -23,8 +24,8 @@ CHANCE = 0.2
 REST = 3.0
 """For how many seconds an event is left alone after a fault, on average, so that the cluster still makes progress."""
 
-SMALL_CHUNKS = (install_snapshot, "CHUNK_BYTES", 10_000)
-"""The constant with which every snapshot takes several messages."""
+LIMITS = [(state_table, "GATHER_ENTRIES", 2), (install_snapshot, "CHUNK_BYTES", 10_000)]
+"""With these constants, the log can be compacted soon, and every snapshot takes several messages."""
 
 
 def with_frequent_snapshots(options: Options) -> Options:
@@ -50,7 +51,9 @@ class AimedFaults(AllFaults):
 
     def __init__(self, cluster: World, rng: random.Random) -> None:
         super().__init__(cluster, rng, drift=0.0, kinds=["crash", "node cut off"])
-        self.interval = 5.0  # now and then a node falls behind, and needs a snapshot
+        # These two kinds strike at random times, and last long enough that the node then needs a snapshot.
+        self.interval = 5.0
+        self._outage = 1.5
         self._rests_until: dict[str, float] = {}  # by event
         cluster.network.filter = self._watch
 

@@ -18,7 +18,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.simulate import _quiet
 from tests.simulator import limits, mutants
-from tests.simulator.aimed_faults import SMALL_CHUNKS, AimedFaults, with_frequent_snapshots
+from tests.simulator.aimed_faults import LIMITS, AimedFaults, with_frequent_snapshots
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import Client, History, Workload, complete_history
@@ -134,7 +134,7 @@ def simulate(
     aimed = seed % 2 == 1 if aimed is None else aimed
     if aimed:
         options = with_frequent_snapshots(options)
-        constants.append(SMALL_CHUNKS)
+        constants += LIMITS
     result = Result(seed, nodes, changing, seconds, connected, aimed)
     with (
         limits.in_force(constants),
