@@ -38,7 +38,7 @@ from replidict.storage.backup import Backup, make_backup, not_made
 from replidict.storage.damage import FAILURES, is_damage
 from replidict.storage.disk_space import used_bytes
 from replidict.storage.lost_files import FilesLostError
-from replidict.storage.snapshot import LookUp, Snapshot
+from replidict.storage.snapshot import AbortCheck, Snapshot
 from replidict.storage.store import Store
 
 # -- online backup ----------------------------------------------------------------------------------------------------
@@ -94,7 +94,7 @@ class Backups:
         """
         return make_backup(path, self.write)
 
-    def write(self, temporary: Path, target: Path, wanted: LookUp = snapshot.nothing) -> Snapshot:
+    def write(self, temporary: Path, target: Path, wanted: AbortCheck = snapshot.never_abort) -> Snapshot:
         """Write a backup to the file `temporary`, sync it and check it.
 
         Raises `ReplidictError` if that fails, or the error that stopped the node. The error message names `target`, the
@@ -104,11 +104,11 @@ class Backups:
             self._await_data(target)
         self._prepare()
         try:
-            look_up = self._look_up_for(temporary, wanted)
+            check_abort = self._abort_check_for(temporary, wanted)
             with self._source(temporary) as source, self.reading():
-                snapshot.copy(source, temporary, self._origin(), look_up=look_up)
+                snapshot.copy(source, temporary, self._origin(), check_abort=check_abort)
             sync(temporary)
-            return snapshot.check(temporary, look_up)
+            return snapshot.check(temporary, check_abort)
         except (StorageError, schema.Damage, *FAILURES) as error:
             self.check_open()
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
@@ -119,8 +119,8 @@ class Backups:
         """Like `write`, for a node that was just opened, and whose thread is not running. The rows are not checked,
         because the node has just done that."""
         try:
-            look_up = self._look_up_for(temporary, snapshot.nothing)
-            snapshot.copy(self._node.store.file.uri, temporary, self._origin(), look_up=look_up)
+            check_abort = self._abort_check_for(temporary, snapshot.never_abort)
+            snapshot.copy(self._node.store.file.uri, temporary, self._origin(), check_abort=check_abort)
             sync(temporary)
             return snapshot.describe(temporary)
         except (StorageError, schema.Damage, *FAILURES) as error:
@@ -187,7 +187,7 @@ class Backups:
         finally:
             remove(copy)
 
-    def _look_up_for(self, temporary: Path, wanted: LookUp) -> LookUp:
+    def _abort_check_for(self, temporary: Path, wanted: AbortCheck) -> AbortCheck:
         """Return a function that must be called regularly while a backup is written. It syncs the file and calls
         `wanted`, and raises an exception if the node stops or its disk fills up."""
         directory = temporary.parent
@@ -197,7 +197,7 @@ class Backups:
             with self.reading(), connected(self._node.store.file.uri) as db:
                 _check_room(self._free_bytes(directory), used_bytes(db))
 
-        def look_up() -> None:
+        def check_abort() -> None:
             nonlocal synced
             self.check_open()
             wanted()
@@ -208,7 +208,7 @@ class Backups:
             if on_own_disk:
                 _check_room(self._free_bytes(directory), 0)
 
-        return look_up
+        return check_abort
 
     def check_open(self) -> None:
         """Raise the error that stopped the node, if it has stopped."""

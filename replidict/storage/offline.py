@@ -36,7 +36,7 @@ from replidict.storage.directory import FILE_NAME, Directory, read_note
 from replidict.storage.directory_lock import is_locked, keeping_nodes_out
 from replidict.storage.high_water_mark import HighWaterMark, read_mark
 from replidict.storage.log import log_rows
-from replidict.storage.snapshot import check_rows, nothing
+from replidict.storage.snapshot import check_rows, never_abort
 from replidict.storage.store import Store
 from replidict.storage.write_ahead_log import reading_database, size_of, wal_of
 
@@ -390,7 +390,7 @@ def _look_for_damage(path: Path) -> Finding | None:
         with reading_database(file) as db, _unwrapping_errors():
             db.execute("BEGIN")
             store = _checked_store(db, file, mark)
-            check_rows(db, store.applied, nothing)
+            check_rows(db, store.applied, never_abort)
     except DamagedStorageError as error:
         return Finding(error.finding, may_lack_writes=True)
     except schema.Damage as error:  # only in the state table

@@ -60,7 +60,7 @@ logger = Logger(__name__)
 #    that loads a snapshot does not: it can't take part in writes until it has finished.
 
 
-LookUp: TypeAlias = Callable[[], None]
+AbortCheck: TypeAlias = Callable[[], None]
 """A function that is called regularly while a snapshot is being created or checked. If it raises an exception, the
 work stops."""
 
@@ -70,7 +70,7 @@ CHECK_ROWS = 256
 """How many rows are checked between pauses. Checking this many takes a fraction of a millisecond."""
 
 COPY_BYTES = 4 * 1024 * 1024
-"""SQLite calls `look_up` after it has copied about this many bytes, or a thousand rows if that is sooner. Long
+"""SQLite calls `check_abort` after it has copied about this many bytes, or a thousand rows if that is sooner. Long
 intervals are harmless, because SQLite doesn't hold the GIL while it copies."""
 
 STEPS_A_ROW = 5
@@ -80,8 +80,8 @@ PAUSE = 0.0005
 """The length of each pause during a long read, in seconds (rule 3)."""
 
 
-def nothing() -> None:
-    """Do nothing (the default `LookUp`)."""
+def never_abort() -> None:
+    """Do nothing (the default `AbortCheck`)."""
 
 
 @dataclass(frozen=True)
@@ -108,9 +108,9 @@ def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
     In both cases, `target` is removed.
     """
     try:
-        look_up = partial(disk_space.spare_reserve, target.parent)
-        look_up()
-        copy(source_uri, target, look_up=look_up)
+        check_abort = partial(disk_space.spare_reserve, target.parent)
+        check_abort()
+        copy(source_uri, target, check_abort=check_abort)
         return check(target) if checked else describe(target)
     except (StorageError, Damage, *FAILURES) as error:
         remove(target)
@@ -125,13 +125,13 @@ def check_source(uri: str) -> None:
     try:
         with connected(uri) as db:
             db.execute("BEGIN")
-            check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
+            check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], never_abort)
     except (Damage, *FAILURES) as error:
         if isinstance(error, Damage) or is_damage(error):
             raise damaged(path_of(uri), f"{error}, so this node has stopped") from error
 
 
-def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up: LookUp = nothing) -> None:
+def copy(source_uri: str, target: Path, origin: Origin | None = None, *, check_abort: AbortCheck = never_abort) -> None:
     """Copy the state from a node's file to the new file `target`, which is neither synced nor checked. If `target`
     exists, it is replaced.
 
@@ -158,7 +158,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
         queries = {table: f"SELECT * FROM source.{table}" for table in tables}
         if has_large(number):
             queries["state"] = state_rows(number, "source")
-        with _looking_up(db, look_up, STEPS_A_ROW * rows_between_calls):
+        with _abortable(db, check_abort, STEPS_A_ROW * rows_between_calls):
             for table, rows in merged_queries(db, "source", queries).items():
                 db.execute(f"INSERT INTO {table} {rows}")
             edits = msgspec.structs.replace(unfinished(db, "source"), values=[])  # it has no table of large values
@@ -170,15 +170,15 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
 
 
 @contextmanager
-def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator[None]:
-    """Call `look_up` regularly while SQLite works in this block. If `look_up` raises an exception, SQLite is
+def _abortable(db: sqlite3.Connection, check_abort: AbortCheck, steps: int) -> Iterator[None]:
+    """Call `check_abort` regularly while SQLite works in this block. If `check_abort` raises an exception, SQLite is
     interrupted, and the block raises that exception."""
     raised: list[BaseException] = []
 
     def handler() -> bool:
         pause_for_fork()
         try:
-            look_up()
+            check_abort()
         except BaseException as error:  # noqa: BLE001 -- raised below
             raised.append(error)
         return bool(raised)
@@ -194,9 +194,9 @@ def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator
         db.set_progress_handler(None, 0)
 
 
-def check(path: Path, look_up: LookUp = nothing, progress: Progress = no_progress) -> Snapshot:
+def check(path: Path, check_abort: AbortCheck = never_abort, progress: Progress = no_progress) -> Snapshot:
     """Read and check a whole snapshot. Raises `StorageError` if the file is damaged or is not a snapshot."""
-    return _read(path, partial(check_rows, look_up=look_up, progress=progress), look_up)[0]
+    return _read(path, partial(check_rows, check_abort=check_abort, progress=progress), check_abort)[0]
 
 
 def describe(path: Path) -> Snapshot:
@@ -212,7 +212,7 @@ def load(
 
 
 def _read(
-    path: Path, read_rows: Callable[[sqlite3.Connection, Applied], _Read], look_up: LookUp = nothing
+    path: Path, read_rows: Callable[[sqlite3.Connection, Applied], _Read], check_abort: AbortCheck = never_abort
 ) -> tuple[Snapshot, _Read]:
     """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
@@ -220,7 +220,7 @@ def _read(
         with path.open("rb") as file:
             with connected(uri) as db:
                 number = format_of(db)
-                with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
+                with _abortable(db, check_abort, 1000 * STEPS_A_ROW):
                     metadata = _check_form(db, path, number)
                 applied: Applied = metadata["applied"]
                 result = read_rows(db, applied)
@@ -260,7 +260,9 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
     return metadata
 
 
-def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progress: Progress = no_progress) -> None:
+def check_rows(
+    db: sqlite3.Connection, applied: Applied, check_abort: AbortCheck, progress: Progress = no_progress
+) -> None:
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
     keys = 0
@@ -270,7 +272,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp, progre
         if applied.digest:
             hashes += digest.hash_keys([row])
         if keys % CHECK_ROWS == 0:
-            look_up()
+            check_abort()
             pause_for_fork()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]

@@ -174,7 +174,7 @@ def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypa
             raise InterruptedError
 
     def count_for_ever() -> None:
-        with connected("file::memory:") as db, snapshot._looking_up(db, look_up, 1000):
+        with connected("file::memory:") as db, snapshot._abortable(db, look_up, 1000):
             db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
 
     counting = CallInThread(count_for_ever, "helper")

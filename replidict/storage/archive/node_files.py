@@ -99,12 +99,14 @@ def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
     return [file for file, node_id in automatic_snapshots(directory) if not node_id or node_id in ids]
 
 
-def check_file(folder: Folder, file: SnapshotFile | SegmentFile, look_up: snapshot.LookUp = snapshot.nothing) -> None:
+def check_file(
+    folder: Folder, file: SnapshotFile | SegmentFile, check_abort: snapshot.AbortCheck = snapshot.never_abort
+) -> None:
     """Read a whole snapshot or segment. Raises `StorageError` if it is damaged or can't be read."""
     if isinstance(file, SegmentFile):
         read_segment(folder, file)
     else:
-        snapshot.check(folder.path / file.name, look_up)
+        snapshot.check(folder.path / file.name, check_abort)
 
 
 def damage_in_history(directory: Path) -> list[str]:
