@@ -76,7 +76,9 @@ def is_denied(result):
 
 
 def test_what_a_token_may_see_under_a_prefix():
-    """The prefixes are sorted and don't overlap, and "" alone covers keys that are not str."""
+    """`visible` returns the sorted, non-overlapping prefixes that a token may read under a given prefix. Only the
+    prefix "" gives access to keys that are not strings.
+    """
     access = Access("app", ("a/b/", "c/"), ("a/", "c/d/"))
     assert [access.visible(prefix) for prefix in ("", "a/b/c", "c", "x")] == [("a/", "c/"), ("a/b/c",), ("c/",), ()]
     assert not access.may_read(7) and Access("app", ("",), ()).may_read(7)
@@ -84,7 +86,9 @@ def test_what_a_token_may_see_under_a_prefix():
 
 @pytest.mark.parametrize("prefix", ["own/", "it's\\\n\x00\u200b\U000e0001\"/", "long/" * 20])
 def test_the_lock_of_a_transaction_counts_as_its_key(prefix):
-    """Its name doesn't matter, even for a token whose prefix is the beginning of that name."""
+    """A token may take the lock that `transact` uses for a key only if it may write that key. The lock's own name,
+    which begins with "replidict.", grants nothing, even to a token with that prefix.
+    """
     access = Access("app", ("flags/",), (prefix, "replidict."))
     assert access.allows(Touch("lock", lock_of(prefix + "a")))
     for name in (lock_of("other/a"), lock_of("flags/a"), lock_of(prefix[:3]), lock_of(7), "replidict.transact"):
@@ -92,7 +96,7 @@ def test_the_lock_of_a_transaction_counts_as_its_key(prefix):
 
 
 def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
-    """A transaction is refused whole."""
+    """A transaction with one forbidden write is refused as a whole. The other operations of its batch are applied."""
     mixed = cmd.Transact([], [put("own/b"), cmd.Expiring(put("flags/b"), 1000, None)])
     first, refused, last = Session(machine)(put("own/a"), mixed, put("own/c"))
     assert (first, last, [*machine.items]) == (1, 2, ["own/a", "own/c"])
@@ -101,7 +105,9 @@ def test_a_refused_operation_changes_nothing_and_affects_no_other(machine):
 
 @pytest.mark.parametrize("kind", [int, Decimal, lambda n: (n,), lambda n: UUID(int=n), lambda n: frozenset([n])])
 def test_a_token_cannot_choose_keys_that_collide(kind):
-    """They would make each lookup, and each copy of the map, compare all of them: on every member, and for good."""
+    """Keys that have the same hash in Python get different hashes in the state machine. Otherwise a token could make
+    every lookup and every copy of the map slow, on all members.
+    """
     machine = with_token(replace(APP, write=("",)))
     keys = [kind(n * sys.hash_info.modulus) for n in range(200)]
     assert len({*map(hash, keys)}) == 1
@@ -112,37 +118,44 @@ def test_a_token_cannot_choose_keys_that_collide(kind):
 
 
 def test_a_node_takes_a_break_after_much_work_for_a_token(machine):
-    """Otherwise it would apply hundreds of entries that change nothing in one step, without a heartbeat."""
+    """A token's operations count as work even if they change nothing. After many, `has_many_changes` is set and the
+    long-work callback is called, so that the node can send heartbeats.
+    """
     session = Session(machine)
-    signs = []
-    looks = cmd.Transact([(encode_key(f"own/{n}"), None) for n in range(300)], [])
+    long_work_calls = []
+    only_checks = cmd.Transact([(encode_key(f"own/{n}"), None) for n in range(300)], [])
     context = copy_context()
-    context.run(on_long_work.set, lambda: signs.append(1))
+    context.run(on_long_work.set, lambda: long_work_calls.append(1))
     for _ in range(10):
         assert not machine.has_many_changes
-        context.run(session, looks)
-    assert machine.has_many_changes and signs
+        context.run(session, only_checks)
+    assert machine.has_many_changes and long_work_calls
     machine.take_changes()
     assert not machine.has_many_changes
 
 
 def test_a_batch_adds_to_only_a_few_huge_numbers(machine, monkeypatch):
-    """Increments that fail count too. Thousands fit in a batch, and each would decode megabytes."""
+    """A token's batch may increment huge numbers only until `RESULT_BYTES_MAX` is reached, and failed increments count
+    too. Otherwise one batch could make every node decode megabytes thousands of times.
+    """
     monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 25_000)
     perform(machine, put("own/huge", 2**80_000), put("own/small"))
     huge, small = (cmd.Increment(encode_key(key), encode(0.5), encode(0)) for key in ("own/huge", "own/small"))
     first, second, refused, last = Session(machine)(huge, huge, huge, small)
+    # False: the sum doesn't fit in a float.
     assert (first, second, last) == (False, False, encode(1.5)) and is_denied(refused)
 
 
 def test_a_range_counts_only_what_may_be_read(machine):
-    """Otherwise a transaction could find out how many other keys there are, and would never commit after a scan."""
+    """A transaction's range check counts only the keys that its token may read. Otherwise the token could find out how
+    many other keys exist, and could never commit after a scan.
+    """
     perform(machine, put("own/a"), put("other/a"), put("other/b"))
 
     def after_scan(count, newest):
         return cmd.TransactUnder([], [put("own/b")], ranges=[(KeyRange("o"), count, newest)], read_at=0)
 
-    assert Session(machine)(after_scan(3, 3), after_scan(1, 1)) == [[], 4]
+    assert Session(machine)(after_scan(3, 3), after_scan(1, 1)) == [[], 4]  # [] is a conflict, 4 the new revision
 
 
 def others_state(machine):
@@ -160,7 +173,9 @@ def others_state(machine):
 
 
 def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine):
-    """Not even under its own prefix, and neither can one token use another's."""
+    """A token can't affect the sessions, leases, locks or jobs of other programs or tokens, even under its own prefix.
+    Each attempt is ignored, is denied or gets `LeaseLost`.
+    """
     do(machine, cmd.CreateToken("second", "id2", b"", (), ("own/",), None))
     second = Session(machine, "id2")
     session = Session(machine)
@@ -183,12 +198,14 @@ def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine)
 
 
 def test_sessions_only_push_out_those_of_the_same_token(machine, monkeypatch):
-    """Sessions without a token don't push out those of tokens either."""
+    """A token that opens too many sessions loses its own least recently used one. Sessions without a token have a
+    separate limit, and don't displace those of tokens.
+    """
     monkeypatch.setattr(guard, "SESSIONS_MAX", 2)
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
     first = Session(machine)
     second = Session(machine)
-    first()
+    first()  # an empty batch, which makes `second` the least recently used
     third = Session(machine)
     assert machine.sessions.keys() == {1, first.number, third.number} and second() is Refusal.NO_SESSION
     plain = [apply_next(machine, cmd.encode(cmd.OpenSession(NONCE))).session for _ in range(2)]
@@ -197,7 +214,9 @@ def test_sessions_only_push_out_those_of_the_same_token(machine, monkeypatch):
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
 def test_a_token_ends_with_one_entry(how):
-    """Its sessions are closed, it gets no new ones, and its leases end soon. All of that survives a snapshot."""
+    """When a token is revoked or expires, its sessions are closed and it can't open new ones. Its leases end
+    `LEASES_END_WITHIN` later. All of that also works in a state that was loaded from a snapshot.
+    """
     machine = with_token(cmd.CreateToken("app", "id", b"", (), ("own/",), 5000))
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
@@ -220,7 +239,9 @@ def test_a_token_ends_with_one_entry(how):
 
 
 def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
-    """A new session can't keep the old locks. With only more rights or a new ttl, all stay. Snapshots agree."""
+    """If a token gains rights or a new TTL, its sessions and leases stay. If it loses a right, its sessions are closed,
+    and a new session can't renew its leases. A state loaded from a snapshot behaves the same.
+    """
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
     assert do(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
@@ -237,7 +258,9 @@ def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
 
 
 def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
-    """A restored dict has lost its sessions, and numbers them anew."""
+    """After a restore, a new session may get the number that a token's session had. It is not restricted
+    by that token.
+    """
     number = Session(machine).number
     machine.take_changes()
     machine.sessions = {}
@@ -248,7 +271,9 @@ def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
 
 
 def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
-    """The limits hold within a batch and across batches."""
+    """A token may have only a limited number of leases, lock requests, and queues or streams, however its operations
+    are split into batches.
+    """
     for name in ("LEASES_MAX", "REQUESTS_MAX", "SERIES_MAX"):
         monkeypatch.setattr(guard, name, 3)
     session = Session(machine)
@@ -262,7 +287,9 @@ def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
 
 
 def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
-    """All requests for a lock are in one row, which each change writes again."""
+    """A token may have only `LONG_REQUESTS_MAX` lock requests with long names, but further short ones. All requests for
+    a lock are stored in one row, which is rewritten at each change.
+    """
     monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 2)
     session = Session(machine)
     long = "own/" + "x" * guard.SHORT_REQUEST_BYTES
@@ -272,7 +299,9 @@ def test_only_the_first_requests_may_have_long_texts(machine, monkeypatch):
 
 
 def test_unacknowledged_results_are_limited(machine, monkeypatch):
-    """This holds for one batch, for one session, and for all sessions of a token."""
+    """The results that the state machine keeps for a token are limited in bytes, per batch and across all of the
+    token's sessions. The number of replies kept per session is limited too.
+    """
     monkeypatch.setattr(guard, "RESULT_BYTES_MAX", 10_000)
     large = cmd.SetDefault(encode_key("own/a"), encode(b"x" * 3000))
     sessions = [Session(machine) for _ in range(5)]
@@ -288,7 +317,9 @@ def test_unacknowledged_results_are_limited(machine, monkeypatch):
 
 
 def test_the_gaps_of_a_stream_are_limited(machine, monkeypatch):
-    """A gap outlives the keys around it, so the size limit of the dict doesn't bound them."""
+    """A token can create at most `GAPS_KEPT` recorded gaps in a stream's numbers, and appending still works afterwards.
+    Gaps outlive their keys, so the dict's size limit doesn't bound them.
+    """
     monkeypatch.setattr(queues, "GAPS_KEPT", 3)
     session = Session(machine)
     session(cmd.Append("own/s/", encode(1), None), *[put(key_of("own/s/", 10 * n)) for n in range(1, 9)])
@@ -297,14 +328,18 @@ def test_the_gaps_of_a_stream_are_limited(machine, monkeypatch):
 
 
 def test_large_values_are_compared_by_their_bytes(machine):
-    """Comparing a huge int with another kind of number would hold up every node for hours."""
+    """For a token, `CompareAndSet` compares large values by their bytes, so 1 differs from 1.0. Without a token they
+    are equal. Comparing a huge int with another kind of number could stall every node for hours.
+    """
     large = b"x" * guard.COMPARED_MAX
     swap = cmd.CompareAndSet(encode_key("own/a"), encode([1.0, large]), encode(0))
     assert Session(machine)(put("own/a", [1, large]), swap) == [1, False] and do(machine, swap) is True
 
 
 def test_arguments_that_no_program_sends_are_refused(machine):
-    """Each would stop a node, or make one that has loaded a snapshot differ from the others."""
+    """Operations with invalid arguments from a token get an error as their result. If applied, each would stop a node,
+    or make a node that has loaded a snapshot differ from the others.
+    """
     session = Session(machine)
     value = encode(1)
     session(cmd.OpenLease(1, 1000), acquire("own/lock", 2, 1))
@@ -316,7 +351,9 @@ def test_arguments_that_no_program_sends_are_refused(machine):
 
 
 def test_a_transaction_can_not_multiply_a_huge_number(machine):
-    """Each short increment would take as much memory as the number."""
+    """A token's transaction may not increment a huge number many times, because each increment would take as much
+    memory as the number. One such increment, or many of a small number, is allowed.
+    """
     add = cmd.Increment(encode_key("own/n"), encode(1), encode(0))
     session = Session(machine)
     huge = put("own/n", 256**100_000)
@@ -326,6 +363,7 @@ def test_a_transaction_can_not_multiply_a_huge_number(machine):
 
 
 def outside(machine):
+    """Return the state that a token for "own/" must not be able to change."""
     keys = {key: item for key, item in machine.items.items() if not (type(key) is str and key.startswith("own/"))}
     names = {"lock:other/lock", "series:other/q/", f"lease:{LEASE}", f"waiting:{WAITS}", "access:id"}
     names |= {f"{kind}:{item.position}" for item in keys.values() for kind in ("job", "deadline")}
@@ -374,16 +412,18 @@ def test_random_operations(seed):
 
 @pytest.mark.parametrize("last", [cmd.RenewLeases, cmd.EndLeases, lambda leases: acquire("own/lock", 1, leases[0])])
 def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, monkeypatch, last):
-    """A token can choose ids that share slots in a hash table, so that each lookup passes thousands of others."""
+    """While a token's operation looks up 6,000 leases, the long-work callback, which sends heartbeats, is called at
+    least every 2,001 lookups. A token could choose ids that collide, and so make each lookup slow.
+    """
     monkeypatch.setattr(guard, "LONG_REQUESTS_MAX", 0)  # so that the token's requests are counted
     session = Session(machine)
     leases = [*range(1, 6001)]
-    stretches = [set()]
+    lookups_between_calls = [set()]
     session(*(cmd.OpenLease(lease, 60_000) for lease in leases))
 
     class Noting(dict):
         def __contains__(self, lease):
-            stretches[-1].add(lease)
+            lookups_between_calls[-1].add(lease)
             return super().__contains__(lease)
 
         def get(self, lease, default=None):
@@ -393,6 +433,6 @@ def test_a_node_shows_that_it_is_alive_while_it_looks_up_many_leases(machine, mo
     coordination.leases.open = Noting(coordination.leases.open)
     coordination.locks._of_lease = Noting()
     context = copy_context()
-    context.run(on_long_work.set, lambda: stretches.append(set()))
+    context.run(on_long_work.set, lambda: lookups_between_calls.append(set()))
     context.run(session, last(leases))
-    assert len(set().union(*stretches)) == 6000 and max(map(len, stretches)) <= 2001
+    assert len(set().union(*lookups_between_calls)) == 6000 and max(map(len, lookups_between_calls)) <= 2001

@@ -63,11 +63,11 @@ def test_huge_int() -> None:
 
 def test_equal_sets_give_equal_bytes() -> None:
     """Equal sets give the same bytes, even if they iterate in different orders."""
-    one = frozenset([0, 8])
-    other = frozenset([8, 0])
-    assert list(one) != list(other), "chosen to collide, so that the first one in comes first"
-    assert encode_key((one, frozenset([one]))) == encode_key((other, frozenset([other])))
-    assert encode(set(one)) == encode(set(other))
+    first = frozenset([0, 8])
+    second = frozenset([8, 0])
+    assert list(first) != list(second), "chosen to collide, so that the first one in comes first"
+    assert encode_key((first, frozenset([first]))) == encode_key((second, frozenset([second])))
+    assert encode(set(first)) == encode(set(second))
 
 
 def test_decimal_context_is_ignored() -> None:
@@ -209,6 +209,7 @@ def test_depth_limit(wrap: Callable[[Any], Any]) -> None:
     never `RecursionError`."""
 
     def down(frames: int, call: Callable[[], Any]) -> Any:
+        """Make the call from `frames` levels deeper in the stack."""
         return down(frames - 1, call) if frames else call()
 
     value = nest(MAX_DEPTH, wrap)
@@ -236,6 +237,9 @@ def test_a_stack_without_room_is_an_encoding_error() -> None:
     data = encode(value)
 
     def down(call: Callable[[], Any]) -> Any:
+        """Recurse until the stack is used up, then make the call at the deepest level where it raises no
+        `RecursionError`.
+        """
         try:
             return down(call)
         except RecursionError:
@@ -332,7 +336,9 @@ GOLDEN: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("value", "data"), GOLDEN)
 def test_golden_bytes(value: Any, data: str) -> None:
-    """Nodes have these bytes on disk, so a change here would lose their data (rule 4)."""
+    """Each value is encoded as exactly these bytes, and decoded from them. Existing nodes have them on disk, so any
+    change to the format would lose their data (rule 4).
+    """
     assert encode(value).hex() == data
     assert same(decode(bytes.fromhex(data)), value)
 

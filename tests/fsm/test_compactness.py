@@ -11,11 +11,14 @@ from tests.support.state_machine import apply_next, holding, opened, perform, re
 
 
 def timed(key, value=1, ttl_ms=5000, lease=None):
+    """Return an operation that stores a key with a TTL."""
     return cmd.Expiring(cmd.Put(encode_key(key), encode(value)), ttl_ms, lease)
 
 
 def test_a_key_is_kept_once():
-    """The map, the item, the ttl and the watch history share one str, also after overwriting and loading."""
+    """The map, the item, the TTL record and the change events share one `str` object for a key, even after the key is
+    overwritten or the state is reloaded.
+    """
     machine = holding(timed("a key"), timed("a key", 2), cmd.Expire(encode_key("a key"), 9))
     machine.take_changes()
     for each in (machine, reloaded(machine)):
@@ -23,6 +26,7 @@ def test_a_key_is_kept_once():
         [record] = each.coordination.leases.expiring.values()
         assert key is item.stored_key is record.key
         assert all(change.stored_key is key for piece in each.take_events() for change in piece)
+        # The TTL's row is not kept as bytes.
         assert "deadline:1" in each.system_rows and "deadline:1" not in each.system_rows.encoded
 
 
@@ -35,7 +39,9 @@ def test_a_key_keeps_its_encoding(encoded):
 
 
 def test_a_key_may_change_its_lease_and_keep_its_deadline():
-    """The heap then compares two records that differ only in their lease."""
+    """A key that is rewritten with the same deadline, with and without a lease, still expires. The heap of deadlines
+    then has to compare two records that differ only in their lease.
+    """
     machine = holding(cmd.OpenLease(0, 9000), timed("first", ttl_ms=1), timed("k"), timed("k", lease=0), timed("k"))
     apply_next(machine, cmd.encode(cmd.Tick(5000)))
     assert not machine.items
@@ -55,14 +61,19 @@ def test_a_snapshot_shares_what_has_not_changed():
 
 @pytest.mark.parametrize("ttl_ms", [None, 10**9])
 def test_the_size_covers_the_memory(ttl_ms):
-    """After each key was written twice, the keys take no more than the size of the dict, nor much less."""
+    """The size that the dict reports is an upper bound for the memory that its keys take, and the memory is more than
+    70 % of it. Each key is written twice.
+    """
     machine = opened()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
     tracemalloc.start()
     try:
         for start in [*range(0, 3000, 50)] * 2:
             perform(machine, *(timed(f"{n:0100}", "v" * 10, ttl_ms) for n in range(start, start + 50)))
-            machine.take_changes(), machine.take_events(), machine.digest()
+            # Do what a node does after each batch, which frees the pending changes.
+            machine.take_changes()
+            machine.take_events()
+            machine.digest()
         machine.sessions.clear()
         used = tracemalloc.get_traced_memory()[0]
     finally:

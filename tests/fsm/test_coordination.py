@@ -251,10 +251,10 @@ def run(log: Log, model: Model, step: Operation) -> None:
             assert result is (None if ticket is None else ticket.token != 0)
             model.leave(name, request)
         case "break", name, token:
-            held = next((each for each in model.holders[name] if each.token == token), None)
-            assert log.perform(cmd.BreakLock(name, token)) is (held is not None)
-            if held is not None:
-                model.leave(name, held.request)
+            acquire_as_lock = next((each for each in model.holders[name] if each.token == token), None)
+            assert log.perform(cmd.BreakLock(name, token)) is (acquire_as_lock is not None)
+            if acquire_as_lock is not None:
+                model.leave(name, acquire_as_lock.request)
         case "fenced", name, token, key:
             result = log.perform(cmd.Fenced(name, token, put(key, token)))
             if any(each.token == token for each in model.holders[name]):
@@ -372,7 +372,8 @@ def test_it_does_what_the_model_says(steps: list[Operation]) -> None:
     assert named["deadline"] == len(model.deadlines.keys() | model.hangs_on.keys())
 
 
-def held(log: Log, request: int) -> cmd.Result:
+def acquire_as_lock(log: Log, request: int) -> cmd.Result:
+    """Request the name "x" as a lock, with lease 1, and return the result."""
     return log.perform(cmd.Acquire("x", request, 1, False, 0, True, "holder", "info"))
 
 
@@ -392,11 +393,11 @@ def test_a_name_is_a_lock_or_a_semaphore() -> None:
     log = Log()
     log.perform(cmd.OpenLease(1, 900))
     assert log.perform(cmd.Acquire("x", 1, 1, False, 3, True, "", "")) == 1
-    result = held(log, 2)
+    result = acquire_as_lock(log, 2)
     assert isinstance(result, str)
     assert "semaphore with permits=3" in result
     log.perform(cmd.ReleaseLock("x", 1))
-    assert held(log, 2) == 2
+    assert acquire_as_lock(log, 2) == 2
 
 
 @pytest.mark.parametrize("ttl", [2**63, 2**64 - 1])
@@ -424,15 +425,15 @@ def test_what_needs_the_time() -> None:
     """Only commands that set or move a deadline need to know the time, and so a `Tick` before them."""
     write = cmd.Put(b"", b"")
     leased = cmd.Expiring(write, None, 1)
-    mortal = cmd.Expiring(write, 1, None)
+    with_ttl = cmd.Expiring(write, 1, None)
     for plain in (
         write, leased, cmd.Fenced("x", 1, write), cmd.Transact([], [write, leased]), cmd.Increment(b"", b"", b""),
         cmd.Expire(b"", None), cmd.ReleaseLock("x", 1), cmd.EndLeases([1]),
     ):  # fmt: skip
         assert not plain.needs_time(), plain
     for timed in (
-        mortal, cmd.Fenced("x", 1, mortal), cmd.Transact([], [write, mortal]),
-        cmd.Fenced("x", 1, cmd.Transact([], [mortal])), cmd.IncrementExpiring(b"", b"", b"", 1), cmd.Expire(b"", 1),
+        with_ttl, cmd.Fenced("x", 1, with_ttl), cmd.Transact([], [write, with_ttl]),
+        cmd.Fenced("x", 1, cmd.Transact([], [with_ttl])), cmd.IncrementExpiring(b"", b"", b"", 1), cmd.Expire(b"", 1),
         cmd.RenewLeases([1]), cmd.OpenLease(1, 1),
     ):  # fmt: skip
         assert timed.needs_time(), timed

@@ -108,7 +108,9 @@ def test_what_gathers_is_bounded() -> None:
 
 
 def test_a_state_that_was_not_hashed_has_no_digest() -> None:
-    """The copy of a connected program saves that work. Its digest is then empty, not wrong."""
+    """A state that is loaded with `has_digest=False`, as in a connected program, has an empty digest,
+    not a wrong one.
+    """
     machine = StateMachine(DEFAULT_CODEC)
     rows = [(1, encode_key("k"), b"\x01", 1)]
     for has_digest in False, True:

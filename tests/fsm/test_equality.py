@@ -54,7 +54,9 @@ _values = st.recursive(
 @settings(max_examples=400)
 @given(_keys, _keys)
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
-    """Two keys have the same place exactly if they are equal in a `dict`, and `key_at` returns the original key."""
+    """Two keys have the same canonical key exactly if a `dict` treats them as equal. `key_at` returns
+    the original key.
+    """
     one = encode_key(left)
     other = encode_key(right)
     assert (canonical_key(one) == canonical_key(other)) is (right in {left: 0})
@@ -73,8 +75,9 @@ def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
 
 
 def test_a_trap_of_this_machine_makes_no_difference() -> None:
-    """A program may trap operations that mix floats and `Decimal`. Its keys still have the same places
-    (guarantee: Identical everywhere)."""
+    """The canonical form of a `Decimal` key stays the same if the program's decimal context traps `FloatOperation`
+    (guarantee: Identical everywhere).
+    """
     key = encode_key(("price", Decimal("0.1")))
     expected = canonical_key(key)
     with localcontext() as context:
@@ -237,13 +240,15 @@ _HUGE_NUMBERS = [
 
 @pytest.mark.parametrize("wrap", [lambda x: x, lambda x: [1, {x: dt.datetime(2000, 1, 1)}], lambda x: {x, _BIG * 3}])
 def test_huge_numbers_are_equal_as_in_python(wrap) -> None:
-    """That includes unequal ones with the same hash."""
+    """`equal` agrees with Python's `==` for huge ints and Decimals, including unequal ones that have the same hash."""
     for left, right in product(_HUGE_NUMBERS, repeat=2):
         assert equal(encode(wrap(left)), encode(wrap(right))) == (left == right)
 
 
 def test_a_huge_int_is_not_converted_to_be_compared_with_another_number(monkeypatch) -> None:
-    """Converting its digits takes quadratic time, on every member: minutes for these 3 MB."""
-    monkeypatch.delattr(equality, "_as_decimal")
+    """`equal` finds that a huge int differs from a Decimal without converting the int. The conversion takes quadratic
+    time, which would be minutes for these 3 MB, on every member.
+    """
+    monkeypatch.delattr(equality, "_as_decimal")  # any conversion now fails
     for other in Decimal("1.5"), Decimal("1e7000000"):
         assert not equal(encode(10 << 24_000_000), encode(other))

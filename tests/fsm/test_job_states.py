@@ -58,7 +58,9 @@ def jobs(log):
 
 @pytest.mark.parametrize("error", ["ValueError: no", GIVEN_BACK, WORKER_DIED, OUT_OF_TIME])
 def test_a_job_fails_after_exactly_max_attempts(error):
-    """It makes no difference how the attempts end. The job then stays until it is retried."""
+    """A job fails after `max_attempts` attempts, whether they end with an error, are given back, lose their worker or
+    time out. It is not handed out again until it is retried.
+    """
     log = new_log()
     log.perform(PUT)
     for attempt in (1, 2, 3):
@@ -74,11 +76,13 @@ def test_a_job_fails_after_exactly_max_attempts(error):
         log.tick(log.machine.coordination.clock.now + 60_000)
     assert log.perform(take(9)) is None and jobs(log) == [("failed", 3, error)]
     assert [log.perform(cmd.RetryJob(Q, 1)) for _ in range(2)] == [True, False]
-    assert jobs(log) == [("running", 1, None)]
+    assert jobs(log) == [("running", 1, None)]  # the waiting request 9 has got it
 
 
 def test_an_idle_worker_that_dies_uses_up_no_attempt():
-    """A job is only reserved for a waiting worker. Its attempt and its time count from the start."""
+    """A job that is only reserved for a waiting worker uses no attempt if that worker dies. The attempt and its time
+    limit begin with `StartJob`.
+    """
     log = new_log()
     log.perform(cmd.OpenLease(2, TTL))
     for operation in (take(1, 1, 500, lease=2), take(2, 1, 500), PUT, cmd.EndLeases([2])):
@@ -99,7 +103,9 @@ def holder(log):
 
 
 def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
-    """A worker that never passed a job on is asked first. Those that are skipped keep their place for other jobs."""
+    """A job that a worker passes on goes to another waiting worker that hasn't tried it, preferably one that has never
+    passed a job on. Once all have tried, it is delayed. Skipped workers keep their place for other jobs.
+    """
     log = new_log(5)
     for operation in (PUT, take(1), take_as(2, 10), take_as(3, 20), take(4), take_as(5, 20)):
         log.perform(operation)
@@ -113,27 +119,33 @@ def test_a_job_is_passed_to_each_waiting_worker_once_per_attempt():
 
 
 def test_ever_new_workers_do_not_pass_a_job_on_for_ever():
-    """So the list of those that have tried it is bounded, and it ends with the attempt."""
+    """If new workers keep passing a job on, its attempt ends after `TRIED_MAX` of them, and the job's list of workers
+    that have tried it is cleared.
+    """
     log = new_log(5)
-    log.perform(PUT), log.perform(take(1, 1))
+    log.perform(PUT)
+    log.perform(take(1, 1))
     for request in range(1, TRIED_MAX + 2):
-        log.perform(cmd.StartJob(request, 1, 0)), log.perform(take(request + 1, 1))
+        log.perform(cmd.StartJob(request, 1, 0))
+        log.perform(take(request + 1, 1))
         assert log.perform(cmd.PassJob(request, None, "no", request)) is True
     assert jobs(log) == [("failed", 1, "no")]
     assert [job.tried for job in log.machine.coordination.queues.jobs.values()] == [()]
 
 
 def test_a_late_error_does_not_replace_that_of_a_later_attempt():
-    """It is only stored while the job is as its worker has left it."""
+    """`SetJobError` for attempt 1 takes effect only after that attempt has ended and before the next one begins."""
     log = new_log(5)
     late = cmd.SetJobError(Q, 1, 1, "late")
     steps = [PUT, take(1), cmd.GiveBackJob(1, 0), take(2), cmd.EndAttempt(2, 0, "second"), cmd.CancelJob(Q, 1)]
-    results = [(log.perform(step), log.perform(late))[1] for step in steps]
+    results = [(log.perform(step), log.perform(late))[1] for step in steps]  # try it after each step
     assert results == [False, False, True, False, False, False]
 
 
 def test_at_level_4_the_rows_are_those_of_its_release():
-    """Members compare digests of their rows."""
+    """At feature level 4, the rows of jobs and waiting workers have exactly the fields that the release of that level
+    writes. Members of different releases compare digests of these rows.
+    """
     log = new_log()
     for operation in (PUT, take(5, 3), take(6, 3)):
         log.perform(operation)
@@ -144,7 +156,9 @@ def test_at_level_4_the_rows_are_those_of_its_release():
 
 
 def test_a_unique_name_is_free_once_its_job_has_ended():
-    """That includes a failed job, and a job that the same transaction finishes."""
+    """Putting a job with a unique name returns the existing job's number until that job has ended. A job has also ended
+    if it has failed, or if the same transaction finishes it.
+    """
     log = new_log()
     assert [log.perform(unique(name)) for name in "aab"] == [1, 1, 2]
     log.perform(take(1))
@@ -158,7 +172,9 @@ def test_a_unique_name_is_free_once_its_job_has_ended():
 
 
 def test_entries_share_the_fate_of_their_transaction():
-    """They have the revision of its other writes. If it is refused for any reason, nothing changes."""
+    """Jobs and stream entries that a transaction adds get the same revision as its other writes. If the transaction is
+    refused for any reason, none of them is added.
+    """
     log = new_log()
     append = cmd.Append("s/", VALUE, 2)
     before = dict(log.machine.system_rows)
@@ -169,6 +185,7 @@ def test_entries_share_the_fate_of_their_transaction():
     assert log.perform(transaction(PUT, append, append, PUT, append, writes=[put("k", 1)])) == 1
     assert sorted(log.map) == ["k", key_of(Q, 1), key_of(Q, 2), key_of("s/", 2), key_of("s/", 3)]
     assert {item.revision for item in log.machine.items.values()} == {1}
+    # Adding entries needs level 4, even inside a fence.
     assert cmd.Fenced("lock", 1, transaction(PUT)).needed_level() == 4
 
 
@@ -182,7 +199,9 @@ def test_a_worker_cannot_finish_a_value_that_it_never_saw():
 
 
 def test_below_level_4_the_rows_are_those_of_the_previous_release():
-    """Members compare digests of their rows."""
+    """At feature level 3, the rows of jobs, waiting workers and streams have exactly the fields that the release of
+    that level writes. Members of different releases compare digests of these rows.
+    """
     log = new_log(3)
     for operation in (PUT, *(cmd.TakeJob(Q, request, 1, True) for request in (5, 6)), put(key_of(Q, 1), "new")):
         log.perform(operation)
@@ -197,7 +216,7 @@ def test_below_level_4_the_rows_are_those_of_the_previous_release():
 
 
 def test_time_limits_end_in_pieces():
-    """One `Tick` ends no more than a piece of the jobs that have run out of time."""
+    """One `Tick` fails at most `PER_ENTRY_MAX` jobs that have run out of time. The next `Tick` fails the rest."""
     log = new_log()
     perform(log.machine, *(each for n in range(1, PER_ENTRY_MAX + 6) for each in (PUT, take(n, 1, 500))))
     log.machine.take_changes()

@@ -33,12 +33,14 @@ from tests.support.storage import put
 
 
 def held(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    """Return the machine's string keys and its other keys (encoded), each sorted."""
     held = machine.copy()
     texts = sorted(key for key in held if isinstance(key, str))
     return texts, sorted(item.key for key, item in held.items() if not isinstance(key, str))
 
 
 def indexed(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    """Return the string keys and the other keys that the machine's index lists."""
     index = machine.key_index
     assert index is not None
     texts = index.texts("", None, None)
@@ -191,7 +193,7 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
         def __iter__(self) -> Any:
             raise AssertionError("all keys were looked at")
 
-    told = []
+    event_keys = []
     for indexed_first in (False, True):
         machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
         if indexed_first:
@@ -200,8 +202,10 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
             machine.readable = machine.items
         machine.take_events()
         assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
-        told.append([change.key for change in chain(*machine.take_events())])
-    assert told[0] == told[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
+        event_keys.append([change.key for change in chain(*machine.take_events())])
+    assert (
+        event_keys[0] == event_keys[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
+    )
 
 
 def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
@@ -242,18 +246,19 @@ def test_keys_of_other_types_come_last(d: Dict) -> None:
     """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
     them."""
     d.update({"b": 1, 2: 1, "a": 1, (1,): 1})
-    node = copy_of(d).machine
+    machine = copy_of(d).machine
     others = sorted(encode_key(key) for key in (2, (1,)))
-    assert keys_in_order(node, "", None, None) == (["a", "b"], others)
-    assert keys_in_order(node, "", None, 3) == (["a", "b"], others[:1])
-    assert keys_in_order(node, "", None, 2) == (["a", "b"], [])
-    assert keys_in_order(node, "", others[0], 5) == ([], others[1:])
-    assert keys_in_order(node, "a", None, None) == (["a"], [])
+    assert keys_in_order(machine, "", None, None) == (["a", "b"], others)
+    assert keys_in_order(machine, "", None, 3) == (["a", "b"], others[:1])
+    assert keys_in_order(machine, "", None, 2) == (["a", "b"], [])
+    assert keys_in_order(machine, "", others[0], 5) == ([], others[1:])
+    assert keys_in_order(machine, "a", None, None) == (["a"], [])
 
 
 def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
-    """If an entry begins to be applied between two reads, both are repeated. The revision that is returned as surely
-    included does not count an entry that is still being applied."""
+    """`within_a_step` repeats a read if an entry begins to be applied during it. The revision that it returns with the
+    result does not count an entry that is still being applied.
+    """
     machine = copy_of(d).machine
     d.increment("y")
     before = machine.revision
@@ -286,7 +291,7 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
 
 @given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
 def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
-    """That holds however far the sorting has got."""
+    """`key_runs.within` finds exactly the keys with a prefix, however many of the keys have been sorted so far."""
     machine = opened()
     keys = KeyRange(prefix)
     with mock.patch.object(key_runs, "RUN", 2):
@@ -298,18 +303,19 @@ def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], 
 
 
 def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a queue that is never long would fill the memory."""
+    """Deleted keys don't pile up in the sorted runs. Otherwise a short but busy queue would fill the memory."""
     monkeypatch.setattr(key_runs, "RUN", 2)
     machine = holding(*(put(f"kept/{number}", 1) for number in range(5)))
     for number in range(200):
         perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
         while machine.key_runs.advance(machine.next_position):
             pass
+        # `within` returns None if it would have to look at more keys than this limit.
         assert machine.key_runs.within(KeyRange(""), 3 * len(machine.items), machine.next_position) is not None
 
 
 def test_a_node_is_ready_for_its_first_partial_copy(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It sorts new keys without being asked."""
+    """A running node sorts new keys in the background, so the first lookup of a prefix needn't scan all keys."""
     monkeypatch.setattr(key_runs, "UNSORTED_MAX", key_runs.RUN)
     d.update({"flags/a": 1} | {f"users/{number}": 1 for number in range(2 * key_runs.RUN)})
     node = copy_of(d)
@@ -332,7 +338,9 @@ _moves = st.one_of(
 
 @given(st.lists(st.lists(_moves, max_size=4), max_size=12))
 def test_a_large_sub_dict_is_read_in_insertion_order_as_it_was(rounds: list[list[cmd.Operation]]) -> None:
-    """Its ends are known without a listing. The rest is listed later, after keys were added, removed and moved."""
+    """A view of a large sub-dict shows its items in insertion order, as they were when the view was taken, even if it
+    is read after keys were added, removed and moved.
+    """
     machine = holding(put("a3", 0), put("a1", 0), put("a5", 0))
     snapshots = []
     with mock.patch.object(key_index, "MANY_KEYS", 1):
@@ -350,7 +358,9 @@ def test_a_large_sub_dict_is_read_in_insertion_order_as_it_was(rounds: list[list
 
 @given(st.lists(st.tuples(st.booleans(), st.sampled_from([0, 1, 2, 3, 4, 10**15]), st.sampled_from(["", "", "x"]))))
 def test_the_entries_of_a_stream_are_counted_as_they_come_and_go(changes: list[tuple[bool, int, str]]) -> None:
-    """Keys that only resemble entries are not counted."""
+    """`count_entries` stays correct while stream entries are added and deleted, and ignores keys that only resemble
+    them.
+    """
     machine = holding(put("s", 0))
     with mock.patch.object(key_index, "MANY_KEYS", 1):
         for is_stored, number, suffix in changes:
@@ -361,7 +371,9 @@ def test_the_entries_of_a_stream_are_counted_as_they_come_and_go(changes: list[t
 
 @given(st.lists(_moves, max_size=20))
 def test_the_few_keys_under_a_prefix_are_those_that_a_scan_finds(operations: list[cmd.Operation]) -> None:
-    """They come in the same order, too, because that is the order of the events of clearing them."""
+    """`keys_under` returns the same keys as a full scan, in the same order. That order is also the order of the events
+    when the prefix is cleared.
+    """
     machine = holding(*(put(f"other {number}", 0) for number in range(10)))
     with mock.patch.object(key_runs, "RUN", 2), mock.patch.object(key_map, "INDEX_COST", 1):
         for operation in operations:
@@ -374,7 +386,9 @@ def _with_entries(count: int) -> StateMachine:
 
 
 def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C may come at any line, while the reader brings the index up to date."""
+    """If Ctrl-C interrupts a read at any line while it updates the index, the next read still gets the right count and
+    order.
+    """
     monkeypatch.setattr(key_index, "MANY_KEYS", 1)
 
     def read(machine: StateMachine) -> tuple[int, list[Any]]:
@@ -390,7 +404,9 @@ def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: 
 
 
 def test_a_loop_over_a_large_sub_dict_does_not_collect_later_changes() -> None:
-    """Otherwise a slow loop would keep the old value of every key in the dict that changes meanwhile."""
+    """An iterator over a large sub-dict holds no view of the whole map once it is under way, and still yields the keys
+    that were deleted meanwhile. A view would keep the old value of every key that changes.
+    """
     machine = _with_entries(key_index.MANY_KEYS + 1)
     keys = iter(items_under(machine, "s"))
     next(keys)
@@ -401,7 +417,9 @@ def test_a_loop_over_a_large_sub_dict_does_not_collect_later_changes() -> None:
 
 
 def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a forked child, that thread would never finish."""
+    """A thread can list a large sub-dict while another thread is in the middle of doing so. It must not wait for that
+    thread, which in a forked child would never finish.
+    """
     machine = _with_entries(key_index.MANY_KEYS + 1)
     look_up = key_ranges._look_up
     lengths = []

@@ -72,7 +72,8 @@ def drain(log, milliseconds):
     return [(len(each.rows), len(each.system_rows.keys() - {"clock"})) for each in changes]
 
 
-def rows(log):
+def leftover_rows(log):
+    """Return the names of the system rows for leases, locks, jobs and deadlines."""
     return [
         name for name in log.machine.system_rows if name.partition(":")[0] not in ("clock", "level", "token", "series")
     ]
@@ -80,33 +81,38 @@ def rows(log):
 
 @pytest.mark.parametrize("fill", [expiring_keys, leased_keys, leases, locks, workers, delayed_jobs])
 def test_a_tick_ends_one_piece(fill):
-    """No `Tick` changes more than a piece, and together they end everything. At level 3, one `Tick` does, as in the
-    release that may run beside this one."""
+    """From feature level 4 on, a `Tick` changes at most `PER_ENTRY_MAX` rows, and further ones end the rest. The result
+    is the same as at level 3, where a single `Tick` ends everything.
+    """
     log = filled(fill(30))
-    before = filled(fill(30), level=3)
+    at_level_3 = filled(fill(30), level=3)
     assert max(chain(*drain(log, 10))) <= PER_ENTRY_MAX
-    assert len(drain(before, 10)) == 1
-    assert not log.machine.coordination.clock.deadlines and not rows(log)
-    assert log.map == before.map
-    assert log.machine.coordination.expired == before.machine.coordination.expired
+    assert len(drain(at_level_3, 10)) == 1
+    assert not log.machine.coordination.clock.deadlines and not leftover_rows(log)
+    assert log.map == at_level_3.map
+    assert log.machine.coordination.expired == at_level_3.machine.coordination.expired
 
 
 @pytest.mark.parametrize("fill", [leased_keys, leases, locks, workers])
 def test_leases_are_revoked_in_pieces(fill):
-    """`EndLeases` returns None until everything has ended. Several of them in one batch don't add up."""
+    """`EndLeases` removes only a limited number of rows per batch, even if the batch repeats it ten times. It returns
+    None until everything has ended.
+    """
     log = filled(fill(30))
     end = cmd.EndLeases(list(range(30)))
     while perform(log.machine, *[end] * 10)[-1] is None:
         changes = log.machine.take_changes()
         assert 0 < len(changes.system_rows) <= 2 * PER_ENTRY_MAX and len(changes.rows) <= 2 * PER_ENTRY_MAX
     log.machine.take_changes()
-    assert not log.map and not rows(log)
+    assert not log.map and not leftover_rows(log)
 
 
 @pytest.mark.parametrize("clear", [cmd.Clear(), cmd.DeletePrefix("s/")])
 @pytest.mark.parametrize("fill", [expiring_keys, delayed_jobs])
 def test_clearing_leaves_rows_to_later_ticks(fill, clear):
-    """All keys and jobs go at once. Their rows follow in pieces, also after a restart."""
+    """Clearing removes all keys and jobs at once. Later `Tick` entries delete their system rows a few at a time, even
+    after a restart.
+    """
     log = filled(fill(30))
     assert log.perform(clear) == 30
     assert not log.changes.system_rows
@@ -115,11 +121,11 @@ def test_clearing_leaves_rows_to_later_ticks(fill, clear):
         assert (log.map, state.clock.deadlines, state.queues.count("s/")) == ({}, set(), 0)
         log.reload()
     assert max(chain(*drain(log, 0))) <= 2 * PER_ENTRY_MAX
-    assert not rows(log)
+    assert not leftover_rows(log)
 
 
 def test_lowering_keep_clears_the_old_entries():
-    """A long stream is cut at once, in the same way as a sub-dict is cleared."""
+    """Appending to a long stream with a small `keep` removes the old entries in one mass deletion, not row by row."""
     log = filled([cmd.Append("s/", encode(number), None) for number in range(30)])
     assert log.perform(cmd.Append("s/", encode(30), 2)) == 31
     assert list(log.map.values()) == [29, 30]
@@ -136,7 +142,9 @@ def test_no_lock_and_no_job_waits_for_a_backlog_of_keys():
 
 
 def test_a_lease_that_is_partly_removed_stays_ended():
-    """It can't be renewed or used, its worker gets no job, and its lock passes on only after its last key is gone."""
+    """An expired lease whose keys are still being removed can't be renewed or used, and its worker gets no job. Its
+    lock passes on only after its last key is gone.
+    """
     log = filled([*leased_keys(30), cmd.OpenLease(2, 900), acquire("x", 1, 1), acquire("x", 2, 2)])
     perform(log.machine, cmd.TakeJob("q/", 3, 1, True), cmd.TakeJob("q/", 4, 2, True))
     log.tick(10)
@@ -169,7 +177,9 @@ def test_no_write_acts_on_an_overdue_key(fill):
 
 
 def test_every_operation_names_its_keys():
-    """Otherwise it could act on an overdue key. Keys are bytes, so any such field may be one, except for a value."""
+    """Every operation with a bytes field that may be a key overrides `named_keys`. Otherwise it could act on a key that
+    has expired but is not removed yet.
+    """
     for kind in get_args(cmd.Operation):
         if any("bytes" in str(field.type) and field.name not in ("value", "verifier") for field in fields(kind)):
             assert kind.named_keys is not cmd._Operation.named_keys, kind
@@ -185,7 +195,7 @@ def test_a_writer_can_not_outrun_expiry():
 
 
 def test_keys_are_hidden_only_ahead_of_the_last_piece():
-    """Readers may skip the wait for a `Tick` only if it leaves nothing overdue."""
+    """`hide_expired` hides keys ahead of a `Tick` only if that single `Tick` will remove all of them."""
     log = filled(expiring_keys(PER_ENTRY_MAX + 1))
     assert not log.machine.hide_expired(10) and log.machine.count() == PER_ENTRY_MAX + 1
     log.tick(10)
@@ -215,25 +225,25 @@ def test_all_nodes_end_the_same_pieces(seed):
     """Results and state don't depend on when a node stores its changes, hides keys, or is restarted."""
     rng = Random(seed)
     log = at_level()
-    other = at_level().machine
+    restarting = at_level().machine
     now = 0
     sequence = 0
     for _ in range(300):
         if rng.random() < 0.15:
             now += rng.choice((0, 5, 40))
             command = cmd.encode(cmd.Tick(now))
-            other.hide_expired(now + rng.randrange(5))
+            restarting.hide_expired(now + rng.randrange(5))
         else:
             sequence += 1
             command = batch(sequence, *(random_operation(rng) for _ in range(3)), acknowledged=sequence - 1)
-        assert apply_next(log.machine, command) == apply_next(other, command)
+        assert apply_next(log.machine, command) == apply_next(restarting, command)
         log.machine.take_changes()
         if rng.random() < 0.1:
-            other.take_changes()
-            assert other.digest() == log.machine.digest()
-            other = reloaded(other, rng)
+            restarting.take_changes()
+            assert restarting.digest() == log.machine.digest()
+            restarting = reloaded(restarting, rng)
     log.machine.take_events()
     drain(log, now + 10**6)
     log.perform(cmd.Clear())
     drain(log, now + 10**6)
-    assert not rows(log)
+    assert not leftover_rows(log)

@@ -184,7 +184,9 @@ OPERATIONS = st.one_of(
 @settings(max_examples=500)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
 def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:
-    """Most jobs have no row. Still, a restarted node has the same jobs, even if a program stored the keys."""
+    """After any queue operations, a reloaded state has the same jobs, although most jobs have no row of their own. That
+    includes jobs whose keys a program has stored directly.
+    """
     machine = Log().machine
     perform(machine, cmd.OpenLease(1, TTL))
     for batch in batches:
@@ -194,6 +196,7 @@ def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> No
 
 
 def test_an_ordinary_job_has_no_row() -> None:
+    """Of three new jobs, only the one with a non-default priority gets a system row."""
     log = Log()
     for priority in (0, 1, 0):
         log.perform(cmd.PutJob(PREFIX, encode(0), priority, 0))
@@ -219,8 +222,9 @@ def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:
 
 
 def test_gaps_between_imported_entries_do_not_count() -> None:
-    """`keep` counts entries, not numbers. If a program has numbered its entries by time, they are kept: searching all
-    numbers in between would block every node."""
+    """`keep` counts a stream's entries, not its numbers, so a gap between imported entries removes none too early.
+    Imported entries with very many gaps are never trimmed, because searching the gaps would block every node.
+    """
     for numbers, kept in (([7, 2**20], 3), ([10**14 + 10**6 * n for n in range(150)], 151)):
         log = Log()
         for number in numbers:
@@ -234,7 +238,9 @@ def test_gaps_between_imported_entries_do_not_count() -> None:
 
 
 def test_only_keys_that_are_new_since_a_revision_are_searched() -> None:
-    """If no key had the prefix at a certain revision, all later entries are still found, whatever else has changed."""
+    """`AdoptEntries` with a revision finds all entries that were stored after that revision, even among
+    other changes.
+    """
     log = Log()
     for key in ("a", "b", "c"):
         log.perform(put(key, 0))

@@ -41,7 +41,7 @@ def prepared(*operations):
     return machine
 
 
-def growing(random, machine):
+def growing_operations(random, machine):
     """Return one random operation of each kind that can add data."""
     pick = random.choice
 
@@ -95,7 +95,7 @@ def any_operation(random, machine):
             cmd.TakeJob("c/q/", 1, LEASE, False), cmd.EndAttempt(1, 0, "error"), cmd.FinishJob(job, 1),
             pick([cmd.Clear(), cmd.PopItem(), cmd.DeletePrefix("c/in/")]),
         ])  # fmt: skip
-    operation = pick(growing(random, machine))
+    operation = pick(growing_operations(random, machine))
     return cmd.AsToken(pick([*TOKENS]), operation) if draw > 0.8 else operation
 
 
@@ -185,15 +185,17 @@ def short_runs(monkeypatch):
 
 
 def test_the_model_tries_every_operation_that_adds_data():
-    """A new operation must be added to `growing`."""
-    assert {*map(type, growing(Random(0), prepared()))} == {*get_args(cmd.OwnOperation)} - ADD_NOTHING
+    """`growing_operations` covers every type of operation that can add data. A new type must be added there."""
+    assert {*map(type, growing_operations(Random(0), prepared()))} == {*get_args(cmd.OwnOperation)} - ADD_NOTHING
 
 
 @pytest.mark.mostly_slow
 @pytest.mark.usefixtures("short_runs")
 @pytest.mark.parametrize("seed", range(5))
 def test_quotas_do_what_the_model_says(seed):
-    """An operation is refused whole, or does what it would without quotas, and evicts old keys in its revision."""
+    """An operation is either refused as a whole by a quota, or has the same result as without quotas. It evicts the
+    oldest keys in its own revision, as the model predicts.
+    """
     random = Random(seed)
     machine = prepared()
     model = Model()
@@ -202,11 +204,11 @@ def test_quotas_do_what_the_model_says(seed):
         apply_next(machine, cmd.encode(cmd.Tick(step * 3)))
         operation = any_operation(random, machine)
         before = copied(machine)
-        free = copied(machine)
-        perform(free, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))
+        without_quotas = copied(machine)
+        perform(without_quotas, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))
         sets_quota = isinstance(operation, cmd.SetQuota)
-        expected = operation.prefix in model.quotas if sets_quota else do(free, operation)
-        victims = model.victims(operation, before, free)
+        expected = operation.prefix in model.quotas if sets_quota else do(without_quotas, operation)
+        victims = model.victims(operation, before, without_quotas)
         result = do(machine, operation)
         if victims is None:
             seen.add("refused")
@@ -214,8 +216,10 @@ def test_quotas_do_what_the_model_says(seed):
             assert (machine.items, machine.revision) == (before.items, before.revision)
         else:
             assert result == expected, operation
-            assert machine.items == {key: item for key, item in free.items.items() if key not in victims}, operation
-            assert machine.revision == max(free.revision, before.revision + bool(victims))
+            assert machine.items == {key: item for key, item in without_quotas.items.items() if key not in victims}, (
+                operation
+            )
+            assert machine.revision == max(without_quotas.revision, before.revision + bool(victims))
             events = {canonical_key(each.key): (each.kind, each.revision) for each in chain(*machine.take_events())}
             for key in victims:
                 seen.add("evicted")
@@ -231,7 +235,9 @@ def test_quotas_do_what_the_model_says(seed):
 @pytest.mark.usefixtures("short_runs")
 @pytest.mark.parametrize("seed", range(3))
 def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
-    """That includes batches, the dict's own limit, and quotas that are in the middle of draining."""
+    """A reloaded state gives the same results, digest and quota accounts as the original, for batches, under the dict's
+    own size limit, and while a quota is still evicting.
+    """
     monkeypatch.setattr(eviction, "PER_ENTRY_MAX", 1)
     random = Random(seed)
     machine = prepared()
@@ -250,6 +256,7 @@ def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
 
 
 def full_cache(keys):
+    """Return a state machine whose evicting quota for "c/" is exactly filled by this many keys."""
     machine = prepared(cmd.Update([(encode_key(f"c/{n:04}"), b"1") for n in range(keys)]))
     do(machine, cmd.SetQuota("c/", size_of(machine), True))
     return machine
@@ -257,7 +264,9 @@ def full_cache(keys):
 
 @pytest.mark.parametrize("operation", [cmd.SetQuota("c/", 2000, True), put("c/large", 900_000)])
 def test_ticks_finish_what_one_entry_may_not_evict(operation):
-    """Meanwhile, a write succeeds, and only makes room for itself."""
+    """One operation evicts only about `PER_ENTRY_MAX` keys, and later `Tick` entries evict the rest. A write in between
+    succeeds, and only makes room for itself.
+    """
     machine = full_cache(3500)
     account = accounts(machine)["c/"]
     do(machine, operation)
@@ -266,12 +275,15 @@ def test_ticks_finish_what_one_entry_may_not_evict(operation):
     for ticks in range(3):
         assert machine.coordination.needs_tick and account.row.evicted == evicted + 1 + ticks * PER_ENTRY_MAX
         apply_next(machine, cmd.encode(cmd.Tick(0)))
+    # Less than one key's size is left.
     assert not machine.coordination.needs_tick and 0 <= account.row.max_bytes - account.used_bytes < 267
     assert {"c/next", *map(canonical_key, operation.named_keys())} <= machine.items.keys()
 
 
 def test_evicted_keys_make_room_in_a_full_dict():
-    """But a write that the dict's limit refuses evicts nothing."""
+    """A write succeeds in a full dict if its quota evicts enough. A write that the dict's limit refuses
+    evicts nothing.
+    """
     machine = full_cache(3)
     apply_next(machine, cmd.encode(cmd.SetLimits({"node": size_of(machine)})))
     assert do(machine, put("c/next")) == machine.revision
@@ -280,7 +292,9 @@ def test_evicted_keys_make_room_in_a_full_dict():
 
 
 def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
-    """Not even through a `Tick`, after it has exceeded the quota with a ttl."""
+    """A token that may write only part of a quota's prefix can't cause an eviction: its write to the full quota is
+    refused. It may exceed the quota by setting a TTL, but the next `Tick` then evicts nothing.
+    """
     machine = prepared(put("c/other"), put("c/in/own"))
     do(machine, cmd.SetQuota("c/", size_of(machine), True))
     session = apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "narrow"))).session
@@ -290,7 +304,9 @@ def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
 
 
 def test_readers_wait_for_a_tick_that_evicts():
-    """Hiding only the expired keys would let a linearizable read find keys that another member has evicted."""
+    """`hide_expired` hides nothing while a quota still has keys to evict. Otherwise a linearizable read could skip the
+    `Tick`, and find keys that another member has already evicted.
+    """
     machine = full_cache(PER_ENTRY_MAX + 1)
     perform(machine, cmd.Expiring(put("other"), 50, None), cmd.SetQuota("c/", 1, True))
     assert not machine.hide_expired(100)
@@ -306,7 +322,9 @@ def test_readers_wait_for_a_tick_that_evicts():
     ],
 )
 def test_readers_see_a_write_and_its_evictions_at_once(operation):
-    """A reader looks at every call and return."""
+    """A reader sees the keys either before a write or after the write and its evictions. A profiler reads them at every
+    function call and return.
+    """
     machine = full_cache(3)
     seen = set()
     profiler = sys.getprofile()
@@ -321,7 +339,9 @@ def test_readers_see_a_write_and_its_evictions_at_once(operation):
 
 @pytest.mark.parametrize("key", [key_of("c/user:", 7), "c/view//.schedules/x"])
 def test_a_cached_entry_is_evicted_whatever_its_name(key):
-    """A site's visitors may choose these names. An imported stream entry stays, even if it has a ttl."""
+    """A cache entry is evicted even if its key looks like that of a stream entry or a schedule, because a site's
+    visitors may choose such keys. An imported stream entry is kept, even if it has a TTL.
+    """
     imported = key_of("c/imported/", 1)
     machine = prepared(cmd.DatedAdd(encode_key(key), b"1", 50, 1), cmd.Expiring(put(imported), 50, None))
     do(machine, cmd.SetQuota("c/", 1, True))
@@ -330,7 +350,9 @@ def test_a_cached_entry_is_evicted_whatever_its_name(key):
 
 @pytest.mark.parametrize("level", [6, 7])
 def test_long_ids_are_evicted_from_level_7_on(level):
-    """Entries stay, also if their prefix ends in a digit, or if a program has numbered them by the time."""
+    """From feature level 7 on, keys that merely end in many digits can be evicted. Keys of stream or queue entries are
+    kept, even if their prefix ends in a digit or they are numbered by time.
+    """
     ids = ["c/user/1230456789012345678", "c/user:10456789012345678", "c/9e107d9d372bb6af0456789012345678"]
     entries = [key_of("c/shard7", 10**11 - 1), key_of("c/log/", 1_800_000_000_000), key_of("c/feed", 10**14)]
     machine = prepared(cmd.SetQuota("c/", 5000, True), *map(put, ids + entries))
@@ -341,7 +363,9 @@ def test_long_ids_are_evicted_from_level_7_on(level):
 
 @pytest.mark.parametrize("queue", ["c/q/", "c/opened later/"])
 def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
-    """A member that loads this state finds a job, so the others must treat it as one, too."""
+    """A cache entry whose key belongs to a queue counts as a job, and is not evicted. A member that loads this state
+    would treat it as a job, so all members must.
+    """
     machine = prepared(cmd.SetQuota("c/", 5000, True), cmd.DatedAdd(encode_key(key_of(queue, 1)), b"1", 50, 1))
     perform(machine, cmd.AdoptEntries(queue, True), cmd.SetQuota("c/", 1, True))
     assert machine.coordination.queues.count(queue) == len(machine.items) == 1
@@ -349,7 +373,7 @@ def test_a_cached_entry_that_becomes_a_job_is_not_evicted(queue):
 
 @pytest.mark.slow
 def test_evicted_keys_leave_nothing_in_memory():
-    """That includes their deadlines, which are far from due."""
+    """Memory use stays flat while 5,000 keys are added and evicted, although their deadlines are far in the future."""
     machine = prepared(cmd.SetQuota("c/", 50_000, True))
     used = []
     tracemalloc.start()

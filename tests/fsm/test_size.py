@@ -88,6 +88,7 @@ _histories = st.lists(st.one_of(_entries, _growing, _others), min_size=4, max_si
 
 
 def limit(machine: StateMachine, most: int) -> StateMachine:
+    """Set the dict's size limit to `most` bytes, and return the machine."""
     apply_next(machine, cmd.encode(cmd.SetLimits({"small": most, "large": 2 * most})))
     return machine
 
@@ -143,27 +144,30 @@ def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operatio
     start = prepared(*history)
     before = state_of(start)
     for operation in tried:
-        free = reloaded(start)
-        result = do(free, operation)
-        after = state_of(free)
-        growth = size_of(free) - size_of(start)
-        fitting = limit(reloaded(start), size_of(free) if growth > 0 else 1)
+        unlimited = reloaded(start)
+        result = do(unlimited, operation)
+        after = state_of(unlimited)
+        growth = size_of(unlimited) - size_of(start)
+        fitting = limit(reloaded(start), size_of(unlimited) if growth > 0 else 1)
         assert (do(fitting, operation), state_of(fitting)) == (result, after)
         old = {item.position for item in start.items.values()} - start.coordination.leases.expiring.keys()
-        expiring = free.coordination.leases.expiring
+        expiring = unlimited.coordination.leases.expiring
         ttls = sum(item.position in expiring and (key in start.items and start.items[key].position in old)
-                   for key, item in free.items.items())  # fmt: skip
+                   for key, item in unlimited.items.items())  # fmt: skip
         if growth > start.weights.expiry * ttls and not isinstance(operation, cmd.EndAttempt | cmd.EndLeases):
-            tight = limit(reloaded(start), size_of(free) - 1)
+            tight = limit(reloaded(start), size_of(unlimited) - 1)
             assert is_refusal(do(tight, operation))
             assert state_of(tight) == before
         assert growth <= MOST_GROWTH * len(cmd.encode(operation))
 
 
 def test_level_6_counts_less() -> None:
-    """Raising the level counts the existing keys again. Only an ASCII str is kept, and counted, once."""
+    """From feature level 6 on, keys and TTLs count for fewer bytes, and raising the level recounts the existing ones.
+    Only an ASCII key counts less, because only that is kept in memory once.
+    """
     timed = cmd.Expiring(cmd.Put(encode_key("key"), b"1"), 50, None)
     machine = prepared(timed, cmd.Put(encode_key("é"), b"1"), level=5)
+    # Each key counts as: overhead + key + value (+ TTL).
     assert size_of(machine) == (300 + 8 + 1 + 500) + (300 + 6 + 1)
     apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
     machine.take_changes()
@@ -179,7 +183,9 @@ def test_each_write_of_a_batch_is_judged_in_its_turn() -> None:
 
 
 def test_the_limit_is_part_of_a_snapshot() -> None:
-    """It is the smallest of the members' limits, and goes when no member has one."""
+    """The dict's size limit is the smallest of the members' limits, survives a reload, and is gone if no member has
+    one.
+    """
     machine = limit(prepared(), 3000)
     machine.take_changes()
     assert reloaded(machine).max_bytes == 3000
@@ -189,7 +195,9 @@ def test_the_limit_is_part_of_a_snapshot() -> None:
 
 
 def test_ttls_and_errors_may_use_only_a_margin(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also in a dict that was too large from the start. Beyond the margin, a job still fails, with a shorter error."""
+    """In a dict that is over its limit, TTLs and job errors may use only a small margin. Beyond it, a new TTL is
+    refused, and a job still fails, but with a shortened error.
+    """
     monkeypatch.setattr("replidict.fsm.size.limit.LEAST_MARGIN", 2 * prepared().weights.expiry)
     machine = limit(prepared(*map(inc, "abc"), cmd.PutJob("q/", b"1", 0, 0)), 10)
     assert [is_refusal(do(machine, cmd.Expire(encode_key(key), 50))) for key in "abc"] == [False, False, True]
@@ -199,7 +207,7 @@ def test_ttls_and_errors_may_use_only_a_margin(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_many_queues_count_even_if_they_are_empty() -> None:
-    """They stay in memory until they are destroyed."""
+    """Thousands of empty queues count towards the dict's size, because they stay in memory until they are destroyed."""
     machine = prepared()
     assert size_of(machine) == 0
     perform(machine, *(cmd.AdoptEntries(f"{number}/", True, machine.revision) for number in range(2000)))

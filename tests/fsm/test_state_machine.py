@@ -309,7 +309,9 @@ def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize(("level", "kept"), [(4, 1024), (5, 1500)])
 def test_more_sessions_are_kept_from_level_5_on(level: int, kept: int) -> None:
-    """Before then, members of release 0.4.0 may be applying the same log."""
+    """From feature level 5 on, more than 1,024 sessions are kept. Below it the old limit applies, because members of
+    release 0.4.0 may be applying the same log.
+    """
     machine = opened(0)
     apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
     for _ in range(1500):
@@ -327,7 +329,9 @@ def test_a_closed_session_leaves_nothing() -> None:
 
 
 def test_the_ids_of_the_latest_terms_are_kept() -> None:
-    """An entry before the first id has an empty one, until so many terms have passed that it can't be told."""
+    """`term_ids.at` returns the id of the term that an entry belongs to, or "" for an entry before the first id. Only
+    the last `KEPT` terms are remembered, and older entries give None.
+    """
     machine = opened(1)
     apply_next(machine, cmd.encode(cmd.BeginTerm("a")))
     apply_next(machine, cmd.NO_OP)
@@ -554,5 +558,5 @@ def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> N
 
 
 def test_every_operation_can_be_applied():
-    """One that is missing from the dispatch table would stop all nodes."""
+    """The dispatch table has every type of operation. A missing one would stop all nodes."""
     assert _PERFORM.keys() == set(get_args(cmd.Operation))

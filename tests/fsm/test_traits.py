@@ -41,7 +41,9 @@ def examples(kind):
 
 @pytest.mark.parametrize("kind", get_args(cmd.Part))
 def test_an_operation_has_its_own_traits(kind):
-    """A subclass inherits no rights. The traits account for every id, error, value, key and prefix in its fields."""
+    """Each type of operation declares its own `traits` instead of inheriting them. They account for every id, error,
+    value, key and prefix in its fields.
+    """
     assert "traits" in vars(kind), "see 'Adding an operation' in CONTRIBUTING.md"
     traits = kind.traits
     fields = set(kind.__struct_fields__)
@@ -87,7 +89,7 @@ def contents(machine):
 
 @pytest.mark.parametrize("kind", get_args(cmd.OwnOperation))
 def test_an_operation_does_only_what_it_declares(kind):
-    """That covers what it opens, changes and adds. `inspect` can describe it."""
+    """An operation opens, changes and adds only what its traits declare. `replidict inspect` can describe it, too."""
     for operation in examples(kind):
         machine = with_something_of_each_kind()
         was_open = open_things(machine)
@@ -109,7 +111,9 @@ def test_an_operation_does_only_what_it_declares(kind):
 
 @pytest.mark.parametrize("kind", get_args(cmd.OwnOperation))
 def test_a_long_list_counts_as_work(kind):
-    """Otherwise a token could fill one batch with a thousand such lists."""
+    """Every long list in an operation increases its `work_of`. Otherwise a token could fill one batch with a thousand
+    such lists.
+    """
     for operation in examples(kind)[:10]:
         for field, value in asdict(operation).items():
             if isinstance(value, list) and value and not cmd.names_touched(operation, "cluster"):

@@ -185,9 +185,9 @@ def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
 
 def test_a_nan_has_one_form() -> None:
     """A sum that is NaN is encoded as the same bytes, whatever led to it."""
-    one = add(math.inf, -math.inf)
+    from_infinities = add(math.inf, -math.inf)
     negative = -math.nan
-    assert encode(one) == encode(add(negative, 1)) == encode(add(1, math.nan)) == b"\xcb\x7f\xf8" + bytes(6)
+    assert encode(from_infinities) == encode(add(negative, 1)) == encode(add(1, math.nan)) == b"\xcb\x7f\xf8" + bytes(6)
 
 
 def test_a_value_that_this_machine_cannot_read_is_no_number() -> None:

@@ -35,17 +35,21 @@ def dated():
     ],
 )
 def test_what_becomes_of_a_deadline(operation, result, wall_ms):
-    """The caller's time affects only the key that it names, and the deadline is part of a snapshot."""
+    """Each operation on a key with the wall-clock deadline 1000 gives this result and new deadline (0 for none, None if
+    the key is gone). Another key with the same deadline is unaffected, and both survive a reload.
+    """
     machine = dated()
     assert do(machine, operation) == result
     assert ("k" in machine.take_changes().retimed) == (isinstance(operation, cmd.Expire) and result)
-    again = reloaded(machine)
-    found = {key: again.coordination.leases.wall_deadline(item.position) for key, item in again.items.items()}
-    assert (found.get("k"), found["other"], again.digest()) == (wall_ms, 1000, machine.digest())
+    loaded = reloaded(machine)
+    found = {key: loaded.coordination.leases.wall_deadline(item.position) for key, item in loaded.items.items()}
+    assert (found.get("k"), found["other"], loaded.digest()) == (wall_ms, 1000, machine.digest())
 
 
 def test_replacing_an_ended_key_obeys_the_limit():
-    """A full dict takes a value of the same size, but no larger one."""
+    """In a full dict, `DatedAdd` can replace an expired key with a value of the same size, but not with
+    a larger one.
+    """
     machine = dated()
     apply_next(machine, cmd.encode(cmd.SetLimits({"node": size_of(machine)})))
     assert do(machine, cmd.DatedAdd(KEY, encode("larger"), 50, 1000)).startswith("DictFull") and "k" in machine.items

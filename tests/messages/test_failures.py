@@ -31,7 +31,9 @@ TOKEN = Access("""it's "web" may not holds or awaits """, (), ())
     ],
 )
 def test_the_receiver_knows_the_cause(fail, public, internal):
-    """That holds for an answer and for the result of a write. A token's name can't mislead it."""
+    """An error is sent under the name of its public class, but the receiver gets the internal subclass back, both from
+    an answer and from a write's result. A token name that imitates the error's text doesn't mislead it.
+    """
     with pytest.raises(public) as caught:
         fail()
     name, text, _ = pack(caught.value)
@@ -46,9 +48,11 @@ def test_an_unknown_outcome_stays_one_in_a_pickle():
 
 
 def test_tracebacks_and_earlier_releases_see_the_public_class(monkeypatch):
-    """A program of an earlier release may get the error from a worker, and Celery pickles its class as well."""
+    """An internal error subclass appears as its public class in tracebacks, and when an earlier release unpickles it.
+    The class itself can be pickled in the same way, which Celery does.
+    """
     pickled = pickle.dumps((errors.ValueTooLarge, errors.ValueTooLarge("text")))
-    monkeypatch.delattr(EncodingError, "_TooLarge")
+    monkeypatch.delattr(EncodingError, "_TooLarge")  # as in an earlier release
     kind, error = pickle.loads(pickled)  # noqa: S301
     assert kind is type(error) is EncodingError and str(error) == "text"
     assert format_exception_only(errors.ValueTooLarge("text")) == format_exception_only(error)

@@ -46,7 +46,7 @@ def test_only_writes_and_sessions_may_be_proposed() -> None:
         assert not cmd.may_be_proposed(data)
 
 
-def refused(kind: inspect.Type) -> list[Any]:
+def invalid_values(kind: inspect.Type) -> list[Any]:
     """Return values that a field of this type must refuse, because they could stop or mislead a node, or use any amount
     of memory."""
     match kind:
@@ -58,27 +58,27 @@ def refused(kind: inspect.Type) -> list[Any]:
             return ["x" * 1001]
         case inspect.ListType() | inspect.VarTupleType():
             whole = [["x:1"] * (peer_messages.MEMBERS_MAX + 1)] if isinstance(kind.item_type, inspect.StrType) else []
-            return whole + [[bad] for bad in refused(kind.item_type)]
+            return whole + [[bad] for bad in invalid_values(kind.item_type)]
         case inspect.DictType():
-            value = good(kind.value_type)
+            value = valid_value(kind.value_type)
             most = min(kind.max_length or 0, 2 * peer_messages.MEMBERS_MAX)  # some also list forgotten members
             names = [f"n{number}:1" for number in range(most + 1)]
-            return [dict.fromkeys(names, value), *({bad: value} for bad in refused(kind.key_type)),
-                    *({"n1:1": bad} for bad in refused(kind.value_type))]  # fmt: skip
+            return [dict.fromkeys(names, value), *({bad: value} for bad in invalid_values(kind.key_type)),
+                    *({"n1:1": bad} for bad in invalid_values(kind.value_type))]  # fmt: skip
         case inspect.TupleType():
-            return one_replaced(good(kind), dict(enumerate(kind.item_types)))
+            return one_replaced(valid_value(kind), dict(enumerate(kind.item_types)))
         case inspect.UnionType():
-            return [bad for each in kind.types for bad in refused(each)]
+            return [bad for each in kind.types for bad in invalid_values(each)]
         case inspect.StructType():
             fields = enumerate(kind.fields, 0 if kind.tag is None else 1)
             # A prefix may be as long as a key, and counts towards the client's limit.
-            return one_replaced(good(kind), {at: field.type for at, field in fields if field.name != "prefix"})
+            return one_replaced(valid_value(kind), {at: field.type for at, field in fields if field.name != "prefix"})
     return []
 
 
 def one_replaced(values: list[Any], kinds: dict[int, inspect.Type]) -> list[list[Any]]:
     """Return copies of `values`, each with one value that must be refused. `kinds` has their types, by position."""
-    return [[*values[:at], bad, *values[at + 1 :]] for at, kind in kinds.items() for bad in refused(kind)]
+    return [[*values[:at], bad, *values[at + 1 :]] for at, kind in kinds.items() for bad in invalid_values(kind)]
 
 
 GOOD = {
@@ -89,18 +89,18 @@ GOOD_FIELDS = {"voters": ["n1:1"], "offset": 0, "total_bytes": 10}
 """Values for the fields that a message checks together."""
 
 
-def good(kind: inspect.Type) -> Any:
+def valid_value(kind: inspect.Type) -> Any:
     """Return a value that a field of this type accepts."""
     match kind:
         case inspect.LiteralType():
             return kind.values[0]
         case inspect.UnionType():
-            return good(kind.types[0])
+            return valid_value(kind.types[0])
         case inspect.StructType():
             tag = [] if kind.tag is None else [kind.tag]
-            return [*tag, *(GOOD_FIELDS.get(field.name, good(field.type)) for field in kind.fields)]
+            return [*tag, *(GOOD_FIELDS.get(field.name, valid_value(field.type)) for field in kind.fields)]
         case inspect.TupleType():
-            return [good(each) for each in kind.item_types]
+            return [valid_value(each) for each in kind.item_types]
     return GOOD[type(kind)]
 
 
@@ -112,8 +112,8 @@ def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
     """No field of a message or request accepts an impossible number or time, or a name or list of unlimited length."""
     decode = peer_messages.decode if kind in get_args(peer_messages.Message) else client_messages.decode_request
     struct = inspect.type_info(kind)
-    assert isinstance(decode(msgspec.msgpack.encode(good(struct))), kind)
-    for fields in refused(struct):
+    assert isinstance(decode(msgspec.msgpack.encode(valid_value(struct))), kind)
+    for fields in invalid_values(struct):
         with pytest.raises(msgspec.ValidationError):
             decode(msgspec.msgpack.encode(fields))
             pytest.fail(f"{fields}")

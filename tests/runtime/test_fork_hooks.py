@@ -57,7 +57,7 @@ def test_lock_of_a_directory(tmp_path: Path) -> None:
     directory = Directory(tmp_path / "d")
     with child():
         directory.close()
-        Directory(tmp_path / "d").close()
+        Directory(tmp_path / "d").close()  # raises if the child still holds the lock
 
 
 @pytest.mark.parametrize("closed_already", [0, 30])  # many, because a child closes descriptors in any order
@@ -115,7 +115,9 @@ def test_accepting_waits_for_no_other_thread(tmp_path: Path) -> None:
 
 
 def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
-    """A signal handler may fork at any time. Its child gets its own `SystemExit`, not an error of a lock."""
+    """If a signal handler forks inside `open_closed_in_child`, the child can exit with `SystemExit`, and gets no error
+    from a lock that it has inherited.
+    """
     pid = 0
 
     def open_and_fork() -> socket.socket:
@@ -136,7 +138,9 @@ def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
 def test_a_fork_waits_until_a_thread_has_left_sqlite(
     d: ReplicatedDict, thread: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the child could inherit one of SQLite's global mutexes locked, and hang in its own queries."""
+    """`os.fork` waits until a thread of replidict has finished its SQLite query. Otherwise the child could inherit one
+    of SQLite's global mutexes in a locked state, and hang in its own queries.
+    """
     monkeypatch.setattr(fork_hooks, "FORK_WAIT", 60.0)
     entered = Latch()
     left = Latch()
@@ -159,11 +163,13 @@ def test_a_fork_waits_until_a_thread_has_left_sqlite(
         os._exit(not left.is_set)
     assert os.waitpid(pid, 0)[1] == 0
     work.result(60)
-    d["after the fork"] = 1
+    d["after the fork"] = 1  # the node still works
 
 
 def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fork waits neither for the end of a snapshot, nor until its time is up."""
+    """A fork doesn't have to wait for the end of a long query, such as a snapshot's, or for an idle
+    node: both pause.
+    """
     monkeypatch.setattr(fork_hooks, "FORK_WAIT", 3600.0)
     begun = Latch()
     forked = Latch()
@@ -185,7 +191,7 @@ def test_long_work_and_an_idle_node_pause_for_a_fork(d: ReplicatedDict, monkeypa
 
 
 def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its disk may hang, or it may be waiting for the thread that forks."""
+    """If the node's thread is stuck, a fork waits only for `FORK_WAIT`. The dict works during and after the fork."""
     monkeypatch.setattr(fork_hooks, "FORK_WAIT", 0.01)
     with standing_still(d), child():
         assert "k" not in d
@@ -195,7 +201,9 @@ def test_a_stuck_node_delays_a_fork_only_for_a_while(d: ReplicatedDict, monkeypa
 def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
     d: ReplicatedDict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a leader would lose its office, for instance to a backup on a slow disk."""
+    """While a fork waits for another thread to leave SQLite, the node still commits writes. Otherwise a backup on a
+    slow disk could cost a leader its leadership.
+    """
     monkeypatch.setattr(fork_hooks, "FORK_WAIT", 3600.0)
     entered = Latch()
 
@@ -212,7 +220,7 @@ def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
 
 
 def test_a_signal_during_a_fork_leaves_no_lock_held() -> None:
-    """Its handler runs in the first hook after the fork. Other threads must still be able to open sockets."""
+    """If a `KeyboardInterrupt` is raised in the hooks after a fork, other threads can still open sockets afterwards."""
     done = run("""
 import _thread, os, socket, threading
 os.register_at_fork(after_in_parent=_thread.interrupt_main)
@@ -225,8 +233,10 @@ threading.Thread(target=lambda: print(open_closed_in_child(socket.socket, wait=F
 
 
 def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before Python 3.14, `multiprocessing` calls the finalizers before it waits for threads, so a thread closes the
-    dicts. Later releases call them afterwards, and would not wait for this thread."""
+    """When a `multiprocessing` child ends, its dicts are closed in a new thread while the main thread is alive, as
+    before Python 3.14. If the main thread has already ended, nothing would wait for a new one, so they are closed
+    directly.
+    """
     end = Mock()
     fork_hooks._begin_end(end)
     assert end.method_calls == [call.start()]

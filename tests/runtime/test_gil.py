@@ -10,8 +10,10 @@ from replidict.runtime import gil
 
 @pytest.mark.parametrize(("wait", "computed", "expected"), [(0.5, 0.5, 100), (1.2, 1.2, 10), (1.2, 0.1, 100)])
 def test_how_often_long_work_yields(monkeypatch, wait, computed, expected):
-    """It yields after every piece to threads that soon give the GIL back, even on a loaded machine. Beside a thread
-    that computes for a whole switch interval, it works for an interval, too. Times are in switch intervals."""
+    """`yield_gil` yields after each piece of work if other threads soon give the GIL back, even on a loaded machine. If
+    another thread computes for a whole switch interval, it yields only once per interval. Times are in switch
+    intervals.
+    """
     interval = sys.getswitchinterval()
     pieces = []
     pauses = []

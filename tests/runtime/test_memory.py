@@ -48,7 +48,7 @@ def test_control_groups(
 
 
 def test_without_control_groups(tmp_path: Path) -> None:
-    """The machine's memory is known on every system."""
+    """Without control groups, `memory_limit` still returns a plausible limit: the machine's memory."""
     assert [*cgroup_limits(tmp_path)] == []
     assert 2**27 < (memory_limit() or 0) < 2**50
 
@@ -56,7 +56,9 @@ def test_without_control_groups(tmp_path: Path) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse or ignore these limits")
 @pytest.mark.parametrize(("kind", "expected"), [("RLIMIT_DATA", 400), ("RLIMIT_AS", 200)])
 def test_resource_limits(kind: str, expected: int) -> None:
-    """Only a part of the address space can hold data."""
+    """With a resource limit of 400 MiB, `memory_limit` is all of it for `RLIMIT_DATA`, but only half for `RLIMIT_AS`,
+    because only part of the address space can hold data.
+    """
     program = (
         "import resource; from replidict.runtime.memory import memory_limit; "
         f"resource.setrlimit(resource.{kind}, (400 << 20, 400 << 20)); print(memory_limit() >> 20)"
@@ -66,7 +68,7 @@ def test_resource_limits(kind: str, expected: int) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_memory_that_is_used_is_not_left() -> None:
-    """The figure follows the process's real memory."""
+    """`memory_left` falls by 100 MiB when the process allocates that much."""
     script = (
         "import resource; from replidict.runtime.memory import memory_left; "
         "resource.setrlimit(resource.RLIMIT_DATA, (400 << 20, 400 << 20)); "
@@ -77,7 +79,7 @@ def test_memory_that_is_used_is_not_left() -> None:
 
 
 def test_outside_linux_no_c_library_is_asked_to_release_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Windows, `CDLL(None)` raises `TypeError`, and a killed node with a journal could not start."""
+    """On Windows, `release_freed_memory` doesn't call `ctypes.CDLL`, which would raise `TypeError` there."""
     monkeypatch.setattr(memory, "sys", SimpleNamespace(platform="win32"))
     monkeypatch.setattr(ctypes, "CDLL", Mock(side_effect=TypeError))
     memory.release_freed_memory()

@@ -29,56 +29,60 @@ def pair(request):
     """Two connected non-blocking sockets, in each kind of program."""
     if request.param == "busy":
         request.getfixturevalue("busy")
-    one, other = socket.socketpair()
-    with one, other:
-        one.setblocking(False)
-        other.setblocking(False)
-        yield one, other
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        sender.setblocking(False)
+        receiver.setblocking(False)
+        yield sender, receiver
 
 
 def test_bytes_arrive_whole_and_in_order(pair):
-    """That includes zero bytes and slices. A read returns no more than was asked for, and nothing at the end."""
-    one, other = pair
+    """Bytes arrive unchanged, including zero bytes and slices. `receive` returns no more than was asked for, and b""
+    once the sender has closed.
+    """
+    sender, receiver = pair
     buffer = nonblocking.Buffer(8)
-    assert nonblocking.send(one, b"a\0b") == 3
-    assert nonblocking.send(one, memoryview(b"xcdefg")[1:]) == 5
-    one.close()
-    assert [bytes(buffer.receive(other, size)) for size in (2, 8, 8)] == [b"a\0", b"bcdefg", b""]
+    assert nonblocking.send(sender, b"a\0b") == 3
+    assert nonblocking.send(sender, memoryview(b"xcdefg")[1:]) == 5
+    sender.close()
+    assert [bytes(buffer.receive(receiver, size)) for size in (2, 8, 8)] == [b"a\0", b"bcdefg", b""]
 
 
 def test_errors_are_those_of_the_socket(pair):
     """An empty or full socket raises `BlockingIOError`, and a closed one another `OSError`."""
-    one, other = pair
+    sender, receiver = pair
     with pytest.raises(BlockingIOError):
-        nonblocking.Buffer(8).receive(other, 8)
+        nonblocking.Buffer(8).receive(receiver, 8)
     with pytest.raises(BlockingIOError):
         for _ in range(100_000):
-            nonblocking.send(one, bytes(10_000))
-    one.close()
+            nonblocking.send(sender, bytes(10_000))
+    sender.close()
     with pytest.raises(OSError) as raised:
-        nonblocking.send(one, b"late")
+        nonblocking.send(sender, b"late")
     assert raised.value.errno in (errno.EBADF, getattr(errno, "WSAENOTSOCK", None))
 
 
 @pytest.mark.skipif(not hasattr(socket, "MSG_NOSIGNAL"), reason="this system can't suppress SIGPIPE for a send")
 def test_a_lost_connection_causes_no_sigpipe(pair):
-    """That signal would kill a program that has restored its default action."""
-    one, other = pair
-    other.close()
+    """Sending on a lost connection raises `BrokenPipeError` without a SIGPIPE, which would kill a program that has
+    restored the signal's default action.
+    """
+    sender, receiver = pair
+    receiver.close()
     signals = []
     previous = signal.signal(signal.SIGPIPE, lambda number, _: signals.append(number))
     try:
         with pytest.raises(BrokenPipeError):
-            nonblocking.send(one, b"late")
+            nonblocking.send(sender, b"late")
         with pytest.raises(BrokenPipeError):
-            unix.ask(one, b"late", 60)
+            unix.ask(sender, b"late", 60)
     finally:
         signal.signal(signal.SIGPIPE, previous)
     assert not signals
 
 
 def test_every_sendall_has_the_flag_against_sigpipe():
-    """Only the node process is exempt, because no program's code runs there."""
+    """Every `sendall` in the package passes `NO_SIGPIPE`, except in the node process, where no program's code runs."""
     files = [each for each in Path(replidict.__file__).parent.rglob("*.py") if each.name != "node_process.py"]
     lines = [line for each in files for line in each.read_text("utf-8").splitlines() if ".sendall(" in line]
     assert lines and [line for line in lines if "NO_SIGPIPE" not in line] == []
@@ -86,8 +90,10 @@ def test_every_sendall_has_the_flag_against_sigpipe():
 
 @pytest.mark.skipif(nonblocking._library is None or not HAS_GIL, reason="this Python releases the GIL, or has none")
 def test_no_other_thread_runs_meanwhile(busy):
-    """With a very long switch interval, another thread runs only if this one releases the GIL."""
-    one, other = socket.socketpair()
+    """In a busy program, non-blocking reads and writes never release the GIL. With a very long switch interval, the
+    other thread could run only if they did.
+    """
+    sender, receiver = socket.socketpair()
     reader, writer = pipe()
     buffer = nonblocking.Buffer(8)
     go = threading.Event()
@@ -99,13 +105,13 @@ def test_no_other_thread_runs_meanwhile(busy):
     try:
         go.set()
         for _ in range(20_000):
-            nonblocking.send(one, b"!")
-            buffer.receive(other, 8)
+            nonblocking.send(sender, b"!")
+            buffer.receive(receiver, 8)
             writer.write()
             reader.read()
         assert not ran
     finally:
         sys.setswitchinterval(interval)
         thread.join()
-        one.close()
-        other.close()
+        sender.close()
+        receiver.close()

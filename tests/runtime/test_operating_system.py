@@ -37,7 +37,9 @@ def test_a_lock_is_exclusive(twice: tuple[int, int]) -> None:
 
 
 def test_bytes_stay_what_they_are(twice: tuple[int, int], tmp_path: Path) -> None:
-    """Line ends are not converted, and reads and writes use the given offset."""
+    """`write_at` and `read_at` use the given offset and don't convert line ends. `sync` accepts a file
+    and a directory.
+    """
     first, second = twice
     write_at(first, b"\n\r\n\x1a", 10)
     write_at(first, b"begin", 0)

@@ -52,14 +52,16 @@ def run(*command, cwd):
 
 
 def test_on_an_emulated_macos():
-    """The fixtures work without /proc, and so does the code that is only for macOS."""
+    """Selected tests pass on an emulated macOS, without /proc and with the code that is only for macOS."""
     tests = [sys.executable, "-m", "pytest", "-x", "-p", "no:cacheprovider", *ON_MACOS]
     assert "skipped" not in run(sys.executable, "-m", "tools.macos", *tests, cwd=i386.ROOT)
 
 
 @pytest.mark.skipif(not i386.PYTHON.exists(), reason="needs Python for i386: run `python -m tools.i386 -V`")
 def test_backup_and_restore_on_32_bits(tmp_path):
-    """A restore raises the revisions beyond 32 bits. Files go both ways, and a sum is rounded as it is here."""
+    """A 32-bit Python can restore a backup from this one, although the revisions then exceed 32 bits, and this Python
+    can read the files that it writes. A float sum is rounded in the same way on both.
+    """
     with ReplicatedDict(tmp_path / "first", timeout=60) as d:
         d.update({"key": "old", "sum": 1e16})
         d.backup(tmp_path / "backup")

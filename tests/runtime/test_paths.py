@@ -28,7 +28,9 @@ def home(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("share", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_api(home, share):
-    """Directories, backups and certificates are in the home directory, and nothing is made in the working one."""
+    """The API expands `~` in the paths of directories, backups and certificates, and creates nothing in the working
+    directory.
+    """
     with ReplicatedDict("~/app", share=share, options=QUICK, timeout=60) as d:
         d["k"] = 1
         assert d.backup(Path("~/backup")).path == home / "backup"
@@ -53,12 +55,15 @@ def test_the_command(home):
     out(address, "restore", "~/backup", "~/restored")
     out(address, "inspect", "~/restored")
     assert not os.listdir()
+    # No parameter uses one of click's own path types, which would not expand it.
     types = {type(each.type) for command in main.commands.values() for each in command.params}
     assert {each for each in types if issubclass(each, click.Path | click.File)} == {type(PATH)}
 
 
 def test_a_node_in_a_folder_named_tilde_is_still_used(home, caplog):
-    """A program that earlier releases gave such a folder keeps its data, and is told where that is."""
+    """If a folder named `~` already holds the node, as earlier releases created it, that folder is still used, and its
+    location is logged. Other paths are expanded as usual.
+    """
     with ReplicatedDict("./~/app", options=QUICK) as d:
         d["k"] = 1
     with ReplicatedDict("~/app", options=QUICK) as d:
@@ -70,7 +75,7 @@ def test_a_node_in_a_folder_named_tilde_is_still_used(home, caplog):
 
 @pytest.mark.parametrize("path", ["./~/app", "app/~", "~no-such-user/app"])
 def test_other_tildes_are_ordinary_characters(home, path):
-    """As in a shell, and also if the result is passed on to another function that expands it."""
+    """A `~` that a shell would not expand stays an ordinary character, even if `expand_home` is applied twice."""
     assert expand_home(expand_home(path)).absolute() == Path.cwd() / path
 
 

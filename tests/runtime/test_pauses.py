@@ -48,8 +48,10 @@ def times(monkeypatch):
 
 
 def test_a_pause_counts_once_and_not_for_long(times, monkeypatch):
-    """A pause is known before any observer has woken up, counts once however many have seen it, and explains only a
-    limit that it has recently used half of."""
+    """A pause of the process is measured before any observing thread has woken up, and counts once however many have
+    seen it. `blame_pause` names it only if it is recent and took at least half of the time limit.
+    """
+    # Two threads go to sleep at time 100, and wake up at 106.
     for step in (pauses.sleeping, pauses.awake):
         for observer in (1, 2):
             monkeypatch.setattr(pauses, "get_ident", lambda observer=observer: observer)
@@ -73,7 +75,9 @@ def test_sleeping_as_planned_is_no_pause(times):
 
 @needs_gil
 def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
-    """After a native call that holds the GIL for longer than the ttl, every error and log line names the cure."""
+    """If a native call holds the GIL for longer than the TTL, every error and log line about a lost lease, lock or job
+    names the pause and recommends `ttl=`.
+    """
     d = any_dict
     jobs = d.queue("jobs/", ttl=2)
     lock = d.lock("nightly", ttl=2)
@@ -130,7 +134,9 @@ def test_a_leader_names_the_pause(replidict_cluster, caplog):
 
 @pytest.mark.parametrize(("gil_wait", "is_named"), [(0.2, True), (0.005, False)])
 def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
-    """Native calls that follow each other can delay a renewal too long, although none of them counts as a pause."""
+    """The error for a lost lease mentions the GIL and `share=True` only if the node has had long waits for the GIL.
+    Those can delay a renewal, although none of them counts as a pause.
+    """
     with Cluster(1) as cluster:
         lease = cluster[0].lease(ttl=600)
         node = copy_of(cluster[0])
@@ -143,10 +149,12 @@ def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
 
 @pytest.mark.parametrize("option", ["fence", "lease"])
 def test_a_write_is_refused_once_its_process_counts_the_lease_as_lost(d, option):
-    """A process gives up a lease before the cluster does. Right after a pause, its node has not revoked it yet."""
+    """A write with a lease or a fence raises `LeaseLost` as soon as its own process counts the lease as lost, even if
+    the cluster has not revoked it yet.
+    """
     guard = d.lease(600) if option == "lease" else d.lock("nightly", ttl=600).__enter__()
     with standing_still(d):
-        copy_of(d).leases.elapse(550)
+        copy_of(d).leases.elapse(550)  # a process gives up a lease before its TTL of 600 has passed
         write = d.submit("key", 1, **{option: guard})
     with pytest.raises(LeaseLost):
         write.result()
@@ -154,7 +162,7 @@ def test_a_write_is_refused_once_its_process_counts_the_lease_as_lost(d, option)
 
 
 def test_a_lease_whose_check_has_failed_stays_lost(d):
-    """Also if a late renewal is acknowledged before the node has noticed the loss."""
+    """Once `lease.check()` has raised `LeaseLost`, it keeps doing so, even if a late renewal is acknowledged."""
     lease = d.lease(600)
     leases = copy_of(d).leases
     with standing_still(d):
@@ -166,7 +174,9 @@ def test_a_lease_whose_check_has_failed_stays_lost(d):
 
 
 def test_a_job_that_is_lost_with_its_lease_names_that_cause(d):
-    """The log may end the job while the thread that has noticed the loss is still telling the lease's other users."""
+    """If a job is lost with its lease, `done` raises `LeaseLost` with the lease's cause, even if the job has ended in
+    the log before all users of the lease were notified.
+    """
     d.queue("jobs/").put("solve")
     job = d.queue("jobs/", ttl=600).get()
     leases = copy_of(d).leases

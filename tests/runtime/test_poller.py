@@ -15,6 +15,9 @@ WRITE = POLL_EVENT_TYPE.WRITE
 
 @pytest.mark.parametrize("make", [make_poller, SplitPoller])
 def test_events_arrive_for_many_sockets_until_they_are_unsubscribed(make, monkeypatch):
+    """The poller reports the right events for sockets among the first `FEW` and beyond them, and none after
+    `unsubscribe`.
+    """
     monkeypatch.setattr("replidict.runtime.poller.SELECT_MAX", FEW)
     poller = make()
     seen = {}
@@ -30,6 +33,7 @@ def test_events_arrive_for_many_sockets_until_they_are_unsubscribed(make, monkey
         for fd in fds:
             poller.subscribe(fd, seen.__setitem__, READ)
         assert events() == {}
+        # Make some sockets readable, and ask whether two others are writable.
         for at in (0, -1):
             pairs[at][1].send(b"!")
         pairs[-2][1].close()
@@ -45,7 +49,9 @@ def test_events_arrive_for_many_sockets_until_they_are_unsubscribed(make, monkey
 
 
 def test_without_poll_a_callback_may_unsubscribe_a_socket_that_is_ready(monkeypatch):
-    """Windows and eventlet only have `select`. A node closes an old connection when it accepts the peer's new one."""
+    """With only `select`, as on Windows and under eventlet, a callback may unsubscribe another socket that is ready.
+    That socket's callback is then not called.
+    """
     for name in ("poll", "epoll"):
         monkeypatch.delattr(select, name, raising=False)
     poller = make_poller()

@@ -71,14 +71,16 @@ def write_until(d, condition, what):
     wait_until(lambda: (d.set("k", 1), condition())[1], what)
 
 
-def lower(d):
+def write_until_lowered(d):
     """Write until this dict's node has lowered the interval."""
     write_until(d, lambda: monitor(d).restore_at != float("inf"), "the node lowers the interval")
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
-    """It is restored when the writes stop, although the program goes on computing. The status shows the wait."""
+    """The switch interval is lowered while a program writes beside a computing thread, and `status` shows the wait for
+    the GIL. The interval is restored when the writes stop, although the thread goes on computing.
+    """
     with ReplicatedDict(tmp_path, share=share) as d, computing():
         write_until(d, is_lowered, "the interval is lowered")
         assert d.status().gil_wait > 0
@@ -86,28 +88,33 @@ def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
 
 
 def test_a_linearizable_read_lowers_it():
-    """It has to wait for the node's thread, as a write does."""
+    """Beside a computing thread, linearizable reads lower the switch interval, because they wait for the
+    node's thread.
+    """
     with Cluster(options=Options()) as cluster, computing():
         wait_until(lambda: (cluster[0].get("k", linearizable=True), is_lowered())[1], "the interval is lowered")
 
 
 def test_a_program_that_is_not_busy_sees_no_change(d, changes):
-    """That includes a program that writes as fast as it can."""
+    """Without a computing thread, the switch interval is never changed, even if the program writes as
+    fast as it can.
+    """
     for number in range(2000):
         d["k"] = number
     assert changes == []
 
 
 def test_it_is_restored_when_the_program_calms_down(d):
-    """The writes go on."""
+    """The switch interval is restored when the computing thread ends, although the writes go on."""
     with computing():
-        lower(d)
+        write_until_lowered(d)
     write_until(d, lambda: sys.getswitchinterval() == DEFAULT_INTERVAL, "the interval is restored")
 
 
 def test_waiting_is_no_call(tmp_path, changes):
-    """A busy program waits for a job, a lock and a change, and its leases are renewed, but the interval stays. Nor
-    do waits that begin and time out change it."""
+    """In a busy program, waiting for a job, a lock or a change does not lower the switch interval. Nor do lease
+    renewals, or waits that time out.
+    """
     with ThreadPoolExecutor(3) as pool, ReplicatedDict(tmp_path) as d, d.lock("taken", ttl=3):
         node = copy_of(d)
         waits = [pool.submit(wait) for wait in (d.queue("jobs/", ttl=3).get, d.lock("taken", ttl=3).acquire)]
@@ -127,18 +134,20 @@ def test_waiting_is_no_call(tmp_path, changes):
     ("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT_INTERVAL, None), (DEFAULT_INTERVAL, 0.01)]
 )
 def test_it_is_left_alone(tmp_path, changes, own, option):
-    """The program has set its own interval, or the option is off, or it is no shorter than the default."""
+    """The switch interval is not changed if the program has set its own, or if `switch_interval` is None or no shorter
+    than the default.
+    """
     sys.setswitchinterval(own)
     with ReplicatedDict(tmp_path, options=Options(switch_interval=option)) as d, computing():
         write_until(d, lambda: monitor(d).is_busy, "the node notices the computing thread")
         d["k"] = 2
-    assert changes == [own]
+    assert changes == [own]  # only the test's own call
 
 
 def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
-    """The program sets its own interval while it is lowered."""
+    """If the program sets its own switch interval while the dict has lowered it, closing the dict keeps that value."""
     with computing():
-        lower(d)
+        write_until_lowered(d)
         sys.setswitchinterval(0.002)
         d["k"] = 2
         d.close()
@@ -146,22 +155,26 @@ def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
 
 
 def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
-    """Two dicts share one controller, so neither mistakes the lowered value for the program's own."""
-    with ReplicatedDict(tmp_path / "a") as one, ReplicatedDict(tmp_path / "b") as other, computing():
-        lower(one)
-        lower(other)
-        one.close()
+    """If two dicts have lowered the switch interval, it is restored only when the second one is closed."""
+    with ReplicatedDict(tmp_path / "a") as first, ReplicatedDict(tmp_path / "b") as second, computing():
+        write_until_lowered(first)
+        write_until_lowered(second)
+        first.close()
         assert is_lowered()
-        other.close()
+        second.close()
         assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
 def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
-    """It doesn't matter which of them lowers it first."""
+    """If two dicts have different `switch_interval` options, the shorter one applies, whichever dict wrote last."""
     longer = Options(switch_interval=0.002)
-    with ReplicatedDict(tmp_path / "a", options=longer) as one, ReplicatedDict(tmp_path / "b") as other, computing():
-        for d in (one, other, one):
-            lower(d)
+    with (
+        ReplicatedDict(tmp_path / "a", options=longer) as with_longer,
+        ReplicatedDict(tmp_path / "b") as with_default,
+        computing(),
+    ):
+        for d in (with_longer, with_default, with_longer):
+            write_until_lowered(d)
         assert is_lowered()
     assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
@@ -172,7 +185,9 @@ def is_starving():
 
 @needs_linux("a count of a thread's wakeups")
 def test_an_event_loop_that_is_never_idle_lowers_it_without_calls(tmp_path):
-    """The node needs the GIL for its heartbeats, too. Closing the dict restores the interval."""
+    """An event loop that is never idle starves the node of the GIL, so the switch interval is lowered even without
+    calls to the dict. Closing the dict restores it.
+    """
     cores = sorted(os.sched_getaffinity(0))
     if len(cores) < 2:
         pytest.skip("on one core, a woken thread displaces the loop")
@@ -194,7 +209,7 @@ def test_an_event_loop_that_is_never_idle_lowers_it_without_calls(tmp_path):
     assert sys.getswitchinterval() == DEFAULT_INTERVAL
 
 
-def starve(monkeypatch, busy_threads=1):
+def simulate_starvation(monkeypatch, busy_threads=1):
     """Report a long wait for the GIL with many futile wakeups, during which some threads have computed."""
     me = threading.get_ident()
     check = gil_monitor.starvation_check(-0.1)
@@ -207,35 +222,39 @@ def starve(monkeypatch, busy_threads=1):
 
 
 def test_the_interval_for_starvation_ends_although_calls_go_on(d, for_ever, monkeypatch, changes):
-    """The longer interval for calls applies again."""
+    """After starvation has ended, the very short switch interval gives way to the usual lowered one
+    while writes go on.
+    """
     monkeypatch.setattr(gil_monitor, "STARVED_LINGER", 0.5)
     with computing():
-        lower(d)
-        starve(monkeypatch)
+        write_until_lowered(d)
+        simulate_starvation(monkeypatch)
         write_until(d, is_lowered, "the interval for calls applies again")
     assert changes == [0.001, STARVED_INTERVAL, 0.001]
 
 
 def test_threads_that_take_turns_are_not_taken_for_an_event_loop(d, monkeypatch, changes):
-    """The short interval would halve their throughput."""
+    """Long waits for the GIL don't count as starvation if two threads share the processor time. The very short switch
+    interval would halve their throughput.
+    """
     d["k"] = 1
-    starve(monkeypatch, busy_threads=2)
+    simulate_starvation(monkeypatch, busy_threads=2)
     assert STARVED_INTERVAL not in changes
 
 
 @pytest.mark.parametrize(("own", "option"), [(0.004, 0.001), (DEFAULT_INTERVAL, None)])
 def test_starvation_leaves_it_alone(tmp_path, monkeypatch, changes, own, option):
-    """The program has set its own interval, or the option is off."""
+    """Starvation doesn't change the switch interval if the program has set its own, or if `switch_interval` is None."""
     sys.setswitchinterval(own)
     with ReplicatedDict(tmp_path, options=Options(switch_interval=option)) as d:
         d["k"] = 1
-        starve(monkeypatch)
-    assert changes == [own]
+        simulate_starvation(monkeypatch)
+    assert changes == [own]  # only the test's own call
 
 
 @needs_linux("a count of a thread's wakeups")
 def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
-    """A thread that waits for it wakes up often, but only because its switch interval has passed."""
+    """A long native call that holds the GIL does not trigger the very short switch interval for starvation."""
     d["k"] = 1
     ctypes.PyDLL(None).usleep(400_000)
     d["k"] = 2
@@ -244,7 +263,9 @@ def test_a_long_native_call_is_not_taken_for_starvation(d, changes):
 
 @pytest.mark.parametrize(("wait", "expected"), [(0.001, 100), (0.02, 25), (0.5, 10)])
 def test_samples_are_rare_if_they_take_long(monkeypatch, wait, expected):
-    """Beside native calls, they would otherwise be the node's largest cost. This counts those of ten seconds."""
+    """The longer the waits for the GIL, the fewer samples the monitor takes in ten seconds. Beside long native calls,
+    sampling would otherwise be the node's largest cost.
+    """
     samples = []
     gil = gil_monitor.GilMonitor(None)
     gil.wait = wait
@@ -260,7 +281,9 @@ def test_an_interval_that_python_would_round_to_0_is_refused():
 
 
 def test_a_long_native_call_is_not_taken_for_many_turns():
-    """Computing threads take longer turns at the default interval, but a native call lasts as long as it does."""
+    """`scaled_wait` estimates what a wait for the GIL would be at the default switch interval. A short wait grows with
+    the interval, but a long one, which comes from a native call, less than doubles.
+    """
     assert gil_monitor.scaled_wait(0.0002, 0.0002, DEFAULT_INTERVAL) == pytest.approx(DEFAULT_INTERVAL)
     assert gil_monitor.scaled_wait(0.1, DEFAULT_INTERVAL, DEFAULT_INTERVAL) == 0.1
     assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT_INTERVAL) < 20
@@ -268,9 +291,9 @@ def test_a_long_native_call_is_not_taken_for_many_turns():
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 def test_a_forked_child_has_the_default(d, for_ever):
-    """The parent keeps the lowered interval."""
+    """A forked child has the default switch interval, while its parent keeps the lowered one."""
     with computing():
-        lower(d)
+        write_until_lowered(d)
         if not (child := os.fork()):
             os._exit(sys.getswitchinterval() != DEFAULT_INTERVAL)
         assert os.waitpid(child, 0)[1] == 0
@@ -296,5 +319,5 @@ with ReplicatedDict(sys.argv[1]) as d:
 
 
 def test_nothing_changes_under_gevent(tmp_path):
-    """That holds even if a real thread computes."""
+    """Under gevent, the switch interval is never lowered, even if a real thread computes."""
     subprocess.run([sys.executable, "-c", UNDER_GEVENT, str(tmp_path)], check=True, timeout=120)

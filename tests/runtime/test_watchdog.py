@@ -37,7 +37,9 @@ def quick_watchdog(monkeypatch):
     ],
 )
 def test_what_counts_as_stuck(situation, verdict):
-    """`own` and `process` are the shares of a processor that the node's thread and the whole process use."""
+    """The watchdog reports after five seconds that the node's thread is stuck on the disk or in code, and never reports
+    a thread that is only slow. `own` and `process` are the shares of a CPU that the thread and the process use.
+    """
     given = {"interval": INTERVAL, "turns": 0, "moves": 0, "uses_files": True, "own": 0, "process": 0} | situation
     now = 0.0
 
@@ -54,7 +56,9 @@ def test_what_counts_as_stuck(situation, verdict):
 
 
 def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_watchdog):
-    """The log, the status, /healthz and the metrics show it, and calls without a timeout of their own fail."""
+    """While the disk hangs, the log, `status`, /healthz and the metrics show it, and `backup` fails instead of waiting.
+    The node recovers when the disk responds again.
+    """
     with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
         d["k"] = 1
         with hanging(d):
@@ -74,7 +78,7 @@ def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_wa
 
 
 def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog):
-    """The node finishes closing by itself if the disk responds again."""
+    """`close` returns while the disk hangs, and logs that. The node finishes closing when the disk responds again."""
     d = ReplicatedDict(tmp_path)
     d["k"] = 1
     with hanging(d):
@@ -85,13 +89,15 @@ def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog
         closing.join(60)
         assert not closing.is_alive() and "could not be closed" in caplog.text
     wait_until(lambda: d.status().stuck_on is None, "it runs again")
-    with ReplicatedDict(tmp_path) as again:
-        assert again["k"] == 2
+    with ReplicatedDict(tmp_path) as reopened:
+        assert reopened["k"] == 2
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
 def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
-    """An attached process can't tell why the node is silent, so it doesn't blame the disk."""
+    """If the node process is suspended, an attached process reports it as silent, without blaming the disk, and
+    recovers when the node continues.
+    """
     monkeypatch.setattr("replidict.runtime.watchdog.STUCK_AFTER", 2.0)
     with opened(tmp_path / "d") as d:
         d["k"] = 1

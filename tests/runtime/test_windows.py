@@ -18,7 +18,7 @@ YEAR = 365 * 86_400
 
 
 def test_durations_may_exceed_the_systems_longest_wait(tmp_path):
-    """Windows can't wait for more than 49 days, or 24 on a socket."""
+    """Timeouts and delays of a year work, although Windows can't wait for more than 49 days, or 24 on a socket."""
     (address,) = free_addresses(1)
     with (
         opened(tmp_path, address=address, timeout=YEAR) as shared,
@@ -39,7 +39,9 @@ def test_a_url_may_have_a_drive(tmp_path):
 
 @pytest.mark.skipif(sys.platform != "win32", reason="only Windows has such paths")
 def test_a_path_may_begin_with_a_host(tmp_path):
-    """In its URI, a network share has a host, which SQLite refuses. So does a path with the prefix for long ones."""
+    """A dict and its backup work with Windows's prefix for long paths. As with a network share, the URI of such a path
+    has a host, which SQLite refuses.
+    """
     with ReplicatedDict(rf"\\?\{tmp_path}\d") as d:
         d["key"] = 1
         assert d.backup(rf"\\?\{tmp_path}\backup.db").keys == 1
@@ -67,7 +69,9 @@ def test_other_users_cannot_read_the_key(tmp_path, was_copied):
 
 @pytest.mark.skipif(sys.platform != "win32", reason="other systems obey the file's mode")
 def test_a_file_whose_permissions_cannot_be_changed_is_replaced(tmp_path, monkeypatch):
-    """It belongs to whoever copied the folder. The key must not be written into it."""
+    """If an existing key file's permissions can't be changed, `open_secret` replaces the file instead of writing the
+    key into it.
+    """
     load = ctypes.WinDLL
 
     def load_refusing(name, **options):

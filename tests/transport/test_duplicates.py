@@ -15,7 +15,9 @@ from tests.support.wire_nets import addresses, held_back
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("duplicate_calls", [True, False])
 def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
-    """The refused process learns who has refused it, and neither engine is told of a connection."""
+    """A process that is refused as a duplicate learns which member has refused it, whichever side opened the
+    connection. Neither side reports a connection to its engine.
+    """
     peers = addresses(2)
     called, caller = (net.host(address, peers, mode, process_id=address) for address in peers)
     held_back(called)
@@ -28,7 +30,9 @@ def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
 
 @pytest.mark.parametrize("steps", range(5))
 def test_only_who_has_the_secret_can_stop_a_node(certificates, steps):
-    """At each step of the handshake, a refusal without the right MAC only ends the connection."""
+    """A "duplicate" refusal without the right MAC only ends the connection, at whichever step of the handshake it
+    arrives. It doesn't stop the node.
+    """
     security = certificates.security("secret")
     ends = End(HIGH, security, called=LOW), End(LOW, security)
     for step in range(steps):
@@ -41,11 +45,13 @@ def test_only_who_has_the_secret_can_stop_a_node(certificates, steps):
 
 
 def test_a_process_is_checked_again_when_its_handshake_ends(net):
-    """Two processes may both be admitted while neither is connected yet. The slower one must not replace the other."""
+    """A process is checked again at the end of its handshake, and refused if another process has
+    connected meanwhile.
+    """
     peers = addresses(2)
     called, caller = (net.host(address, peers) for address in peers)
     held_back(called)
-    answers = iter([None])
+    answers = iter([None])  # the first check admits it, and later ones refuse
     called.process_refusal = lambda address, process: next(answers, ("occupied", "another one was faster"))
     net.run(lambda: len(caller.events) == 2)
     assert called.events == []

@@ -89,8 +89,9 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
 
 
 def test_the_hash_of_the_origin_does_not_sign_a_refusal(tmp_path, monkeypatch):
-    """That hash is sent unencrypted, and HMAC uses a long key's hash instead of the key. Python may make its default
-    token longer at any time."""
+    """A token's refusal can't be forged from the hash of the cluster's origin, which is sent unencrypted. HMAC replaces
+    a long key by its hash, so this must hold even if Python's default tokens become longer.
+    """
     monkeypatch.setattr(secrets, "DEFAULT_ENTROPY", 64)
     with open_member(tmp_path, free_addresses(1), 0, secret=SECRET, timeout=60) as d:
         d.create_token("program", write=["key"])
@@ -100,13 +101,16 @@ def test_the_hash_of_the_origin_does_not_sign_a_refusal(tmp_path, monkeypatch):
 
 
 def test_a_relay_that_ends_tls_is_found_out(node, credentials):
-    """The node refuses a proof that was made for another certificate, and sends none of its own."""
+    """A relay that terminates TLS can't connect a client: the node refuses a proof that was made for another
+    certificate.
+    """
     with Relay(node.status().address, ends_tls=True) as relay, pytest.raises(SecurityError, match="refuses it"):
         Client(relay.address, security=credentials, timeout=60)
     assert b"different secrets" in relay.seen or b"intercepts TLS" in relay.seen
 
 
 def changed(name, value):
+    """Return a function that sets one field in a decoded `Hello`."""
     at = Hello.__struct_fields__.index(name) + 1  # the tag comes first
     return lambda fields: [*fields[:at], value, *fields[at + 1 :]]
 
@@ -124,7 +128,7 @@ EDITS = {
 
 @pytest.mark.parametrize("edit", EDITS)
 def test_a_relay_can_not_change_a_hello(node, credentials, edit):
-    """The handshake fails, so two new releases can't be talked out of encrypting."""
+    """If a relay changes a `Hello` in either direction, the handshake fails. So it can't turn off encryption."""
     with Relay(node.status().address, EDITS[edit]) as relay, pytest.raises(ReplidictError):
         Client(relay.address, security=credentials, timeout=60)
 
@@ -162,14 +166,16 @@ def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
 
 
 def test_tls_mode_takes_no_member_without_tls(certificates):
-    """A node with certificates reads a plain `Hello` for the sake of tokens. Claiming its mode there doesn't help."""
+    """A node with certificates refuses a member's unencrypted `Hello`, even if that claims the mode "tls"."""
     called = End(LOW, certificates.security("tls"))
     called.receive(frame(encode(Hello("replidict", 1, "tls", "c1", "x", HIGH, bytes(32), 5, encrypts=True))))
     assert called.code == "mode"
 
 
 def test_encryption_can_not_be_required_without_credentials(tmp_path):
-    """The option is refused where it would have no effect."""
+    """`require_encryption=True` raises `SecurityError` if there is neither a secret nor TLS, for a node and for
+    `connect`.
+    """
     options = Options(require_encryption=True)
     with pytest.raises(SecurityError, match="require_encryption=True needs secret= or tls="):
         ReplicatedDict(tmp_path / "d", address=LOW, options=options)
@@ -181,7 +187,7 @@ def test_encryption_can_not_be_required_without_credentials(tmp_path):
 
 
 def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
-    """Each of these calls releases the GIL."""
+    """A message takes one OpenSSL write on the sender and one read on the receiver. Each such call releases the GIL."""
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
     link(caller, called)
@@ -194,7 +200,9 @@ def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
 
 
 def test_half_a_record_counts_as_part_of_a_message():
-    """On a slow link, this is how a follower knows that its leader is alive."""
+    """A partly received TLS record counts as an incomplete message. On a slow link, that is how a follower knows that
+    its leader is alive.
+    """
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
     link(caller, called)
@@ -205,7 +213,9 @@ def test_half_a_record_counts_as_part_of_a_message():
 
 
 def test_nothing_is_buffered_after_the_peer_has_ended_tls():
-    """OpenSSL stops reading then, so further bytes would pile up."""
+    """When the peer shuts down TLS, the connection fails. OpenSSL stops reading then, so further bytes
+    would pile up.
+    """
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
     link(caller, called)
@@ -216,7 +226,9 @@ def test_nothing_is_buffered_after_the_peer_has_ended_tls():
 
 
 def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
-    """Where there are no files in memory, the temporary one is removed, and the key in it is encrypted."""
+    """Without `memfd_create`, a generated certificate is loaded through a temporary file. The private key in that file
+    is encrypted, and the file is removed afterwards.
+    """
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     load = ssl.SSLContext.load_cert_chain
@@ -236,7 +248,9 @@ def test_the_certificate_leaves_no_file(tmp_path, monkeypatch):
 
 
 def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any():
-    """So the order of the list matters only to the caller."""
+    """With a list of secrets, a node accepts connections with any of them, but uses only the first for
+    its own calls.
+    """
     both = security([NEW, OLD])
     link(caller := End(HIGH, WITH_SECRET, called=LOW), called := End(LOW, both))
     assert caller.opened and called.opened
@@ -245,7 +259,7 @@ def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any():
 
 @pytest.mark.parametrize("secret", [[], [SECRET, "short"], [SECRET, None], {SECRET}, 12345678])
 def test_an_invalid_list_of_secrets(tmp_path, secret):
-    """The error shows none of them."""
+    """An invalid list of secrets raises `ValueError`, and the message doesn't reveal a secret."""
     with pytest.raises(ValueError, match="or a list of such secrets") as raised:
         ReplicatedDict(tmp_path / "d", address=LOW, secret=secret)
     assert SECRET not in str(raised.value)
@@ -253,7 +267,7 @@ def test_an_invalid_list_of_secrets(tmp_path, secret):
 
 @pytest.mark.skipif(os.name == "nt", reason="processes can't share a dict")
 def test_a_node_process_gets_all_secrets(tmp_path):
-    """With `share=True`, the node accepts the second secret, too."""
+    """With `share=True` and a list of secrets, the node process accepts a client that has only the second secret."""
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path / "d", address=address, secret=[NEW, OLD], share=True, timeout=60):
         Client(address, security=WITH_SECRET, timeout=60).close()
@@ -261,8 +275,9 @@ def test_a_node_process_gets_all_secrets(tmp_path):
 
 @pytest.mark.slow
 def test_three_rolling_restarts_change_the_secret(tmp_path):
-    """A program that writes all the time gets no error, and each write is applied once. Then the old secret is
-    refused. A program with a token stays connected throughout."""
+    """Three rolling restarts change the secret: from OLD to [OLD, NEW], [NEW, OLD] and NEW. A program that writes all
+    the time gets no error, a program with a token stays connected, and the old secret is refused in the end.
+    """
     addresses = free_addresses(3)
     stop = threading.Event()
 
@@ -308,7 +323,9 @@ def test_three_rolling_restarts_change_the_secret(tmp_path):
 
 @pytest.mark.parametrize("mode", ["secret", "tls"])
 def test_a_crowd_of_callers_does_not_hold_up_the_node(mode, certificates, caplog):
-    """If all of them begin TLS at the same moment, the node answers some, takes a step, and then answers more."""
+    """If many callers begin TLS at once, the node answers only `HANDSHAKES_PER_TICK` of them in one step, then the
+    rest.
+    """
     with a_net(certificates, caplog) as net, ExitStack() as stack:
         host = net.host(free_addresses(1)[0], [], mode)
         callers = {}

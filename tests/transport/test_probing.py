@@ -89,11 +89,11 @@ def test_an_address_that_accepts_is_tried_again(
         dials = [dialer(listening.getsockname()[1])] * accepts + [dialer(free_port())]
         target = Mock(side_effect=lambda: dials.pop(0)())
         assert (probed(monkeypatch, target), target.call_count) == (refused, attempts)
-    assert ROUNDS * ROUND_INTERVAL < 0.2
+    assert ROUNDS * ROUND_INTERVAL < 0.2  # all attempts together take little time
 
 
 def test_names_are_looked_up(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer's name is looked up in a thread, and then its address must refuse."""
+    """When a peer with a host name is probed, the name is resolved, and the refusal of its address is reported."""
     two = net.mesh(2, "secret")[1]
     monkeypatch.setattr(
         sockets, "resolve", lambda host, port, flags=0: [] if flags else [(socket.AF_INET, ("127.0.0.1", port))]

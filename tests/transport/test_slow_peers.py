@@ -10,19 +10,23 @@ from replidict.transport.timeouts import Timeouts
 from tests.support.wire import MODES
 from tests.support.wire_nets import Stranger, closed
 
-PATIENT = Options(election_timeout=1.5)
+LONG_TIMEOUTS = Options(election_timeout=1.5)
 
 
 def test_timeouts_grow_with_the_election_timeout_but_never_shrink():
-    """A shorter silence timeout would disconnect idle peers between two pings."""
-    assert Timeouts.of(PATIENT) == Timeouts(connect=3.0, handshake=6.0, silence=6.0)
+    """The connection timeouts grow with the election timeout, but never fall below their defaults. A shorter silence
+    timeout would disconnect idle peers between two pings.
+    """
+    assert Timeouts.of(LONG_TIMEOUTS) == Timeouts(connect=3.0, handshake=6.0, silence=6.0)
     assert Timeouts.of(Options(heartbeat=0.01, election_timeout=0.03)) == Timeouts.of(Options()) == Timeouts()
 
 
 def test_silence_and_handshakes_are_timed_by_the_options(net):
-    """A peer whose disk stalls for longer than the default timeout keeps its connection."""
-    one, two = net.mesh(2, "plain", options=PATIENT)
-    net.hosts.remove(one)
+    """With a longer election timeout, a silent peer and an unfinished handshake stay connected for six seconds instead
+    of the default two.
+    """
+    one, two = net.mesh(2, "plain", options=LONG_TIMEOUTS)
+    net.hosts.remove(one)  # it no longer runs
     with Stranger(two) as stranger:
         slow = stranger.call()
         net.pass_time(5.0)
@@ -32,7 +36,9 @@ def test_silence_and_handshakes_are_timed_by_the_options(net):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_engine_learns_of_a_message_that_is_still_arriving(net, mode):
-    """Parts of a message are reported. Pings are not: a node that has stopped leading sends them, too."""
+    """The engine is told when part of a large message has arrived. It is not told about pings, which even a node that
+    is no longer the leader sends.
+    """
     one, two = net.mesh(2, mode)
     one.send(two, TimeoutNow(1))
     net.pass_time(1.2)

@@ -37,7 +37,7 @@ def holder(token: Token = TOKEN) -> End:
 
 
 def test_the_secret_part_is_shown_nowhere():
-    """Neither a repr nor the verifier contains it. Whitespace around the text doesn't matter."""
+    """A token's secret part appears neither in a `repr` nor in its verifier. Whitespace around the token is ignored."""
     security = security_for(LOW, None, None, False, token=f" {TEXT}\n")
     assert security.token == TOKEN and TOKEN.matches(TOKEN.verifier)
     assert not TOKEN.matches(parse_token(new_token()).verifier)
@@ -46,14 +46,14 @@ def test_the_secret_part_is_shown_nowhere():
 
 @pytest.mark.parametrize("text", ["", TEXT[:-1], TEXT + "0", TEXT[4:], TEXT.encode()], ids=range(5))
 def test_a_malformed_token_is_not_repeated(text):
-    """It may be a real one with a typing error."""
+    """The error for a malformed token doesn't quote it, because it may be a real token with a typing error."""
     with pytest.raises(ValueError, match="not an access token") as raised:
         ReplicatedDict.connect(LOW, token=text)
     assert TEXT[-60:-10] not in str(raised.value)
 
 
 def test_a_token_goes_with_no_other_credential():
-    """It would be unclear which rights the program has."""
+    """`connect` refuses a token together with a secret, because it would be unclear which rights the program has."""
     with pytest.raises(ValueError, match="only one of them"):
         ReplicatedDict.connect(LOW, token=TEXT, secret="a secret as well")
 
@@ -63,7 +63,7 @@ def test_a_token_goes_with_no_other_credential():
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_token_is_encrypted_in_every_mode(mode, certificates):
-    """The node learns which token it is."""
+    """In every security mode, a connection with a token uses TLS, and the node learns the token's id."""
     link(client := holder(), called := End(LOW, certificates.security(mode), verifier=TOKEN.verifier))
     assert (client.opened, called.opened, called.session.token_id) == (1, 1, TOKEN.id)
     assert client.session.tls.up and not called.session.proven
@@ -71,7 +71,9 @@ def test_a_token_is_encrypted_in_every_mode(mode, certificates):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stolen_verifier_is_no_token(mode, certificates):
-    """Its keys, used in the place of the token's, are refused. So is another secret with the right id."""
+    """A token that is forged from the verifier which the node stores is refused. So is another secret with the right
+    id.
+    """
     stolen = Token(TOKEN.id, TOKEN.verifier[:32], TOKEN.verifier[32:])
     for forged in (stolen, replace(parse_token(new_token()), id=TOKEN.id)):
         called = End(LOW, certificates.security(mode), verifier=TOKEN.verifier)
@@ -96,7 +98,9 @@ def test_a_token_authenticates_no_member(mode, certificates, address, node_id):
 
 
 def test_the_refusal_of_a_token_counts_only_for_its_cluster_and_connection(certificates):
-    """Somebody who has recorded it can't use it to stop another program."""
+    """A node's refusal of a token is valid only for that cluster and that connection. A recorded refusal can't be
+    replayed to stop another program.
+    """
     called = End(LOW, certificates.security("plain"))
     client = holder()
     other = holder()
@@ -149,14 +153,16 @@ class Gate:
 @pytest.fixture
 def gate(certificates, caplog):
     with a_net(certificates, caplog) as net:
-        yield (made := Gate(net))
-        for dialer, connection in made.dialed:
+        yield (created := Gate(net))
+        for dialer, connection in created.dialed:
             connection.close()
             dialer.tick()
 
 
 def test_a_node_that_lags_waits_for_the_token(gate):
-    """The handshake goes on as soon as the node has applied the token's creation."""
+    """A node that lags and doesn't know a token yet suspends the handshake, and completes it once it
+    knows the token.
+    """
     gate.verifiers.clear()
     gate.programs.fresh_as_of = lambda: -inf
     connection = gate.dial()
@@ -167,7 +173,9 @@ def test_a_node_that_lags_waits_for_the_token(gate):
 
 
 def test_only_a_current_node_says_that_a_token_is_unknown(gate):
-    """One that was current only before the `Hello` arrived tells the caller to try again."""
+    """A node refuses an unknown token with `AccessDenied` only if its copy was up to date after the `Hello` arrived.
+    Otherwise it says that it is behind its cluster, so that the caller tries again.
+    """
     gate.verifiers.clear()
     gate.programs.fresh_as_of = lambda before=gate.net.now - 0.01: before
     with pytest.raises(ReplidictError, match="behind its cluster") as raised:
@@ -180,7 +188,10 @@ def test_only_a_current_node_says_that_a_token_is_unknown(gate):
 
 
 def test_a_token_that_ends_during_the_handshake_is_not_served(gate):
-    """Otherwise its connection would miss the moment at which the node disconnects the token's programs."""
+    """If a token ends during the handshake, the connection is closed and never served. Otherwise it would miss the
+    moment at which the node disconnects that token's programs.
+    """
+    # The token is gone after one lookup.
     gate.programs.verifier_of = lambda token_id: gate.verifiers.pop(token_id, None)
     connection = gate.dial()
     gate.net.run(lambda: connection.dead)
@@ -204,7 +215,7 @@ def test_a_token_leaves_places_for_others(gate, certificates):
 
 
 def test_a_token_can_not_announce_a_huge_message(gate):
-    """Its limit is that of the node's options, not that of members."""
+    """A token's connection is closed if it announces a message larger than the node's `max_frame_bytes`."""
     connection = gate.connect()
     connection._traffic.queue(connection._connection, (MAX_FRAME + 1).to_bytes(4, "big"))
     gate.net.run(lambda: gate.served[0].dead)
@@ -212,7 +223,9 @@ def test_a_token_can_not_announce_a_huge_message(gate):
 
 
 def test_incomplete_messages_are_limited_for_each_token(gate):
-    """The process that exceeds the limit is disconnected. Those of other tokens don't count."""
+    """The bytes of incomplete messages are limited for each token. The connection that exceeds the limit is closed, and
+    those of other tokens don't count towards it.
+    """
     other = parse_token(new_token())
     gate.verifiers[other.id] = other.verifier
     gate.wire.token_gate._room = 2500
@@ -228,7 +241,9 @@ def test_incomplete_messages_are_limited_for_each_token(gate):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
-    """An unknown token raises `AccessDenied`, for a connected program and for a client."""
+    """In every security mode, a program can connect and write with only a token. An unknown token raises
+    `AccessDenied`, both from `connect` and from a `Client`.
+    """
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path / "d", address=address, **given(mode, certificates)) as node:
         with ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d:
@@ -257,6 +272,7 @@ def test_only_its_own_cluster_stops_a_program(tmp_path):
             wait_until(lambda: stopped or "another cluster" in copy_of(d).needed, "the token is refused")
         with node("own"):
             d["k"] = 1
+        # Revoke the token while the program can't reach the node.
         with node("own", listen=elsewhere) as own:
             own.revoke_token("program")
         with node("own"):
@@ -265,7 +281,9 @@ def test_only_its_own_cluster_stops_a_program(tmp_path):
 
 
 def test_a_restored_cluster_stops_a_program_whose_token_it_lacks(tmp_path):
-    """The backup is older than the token. The program must not go on showing its copy from before the restore."""
+    """If the cluster is restored from a backup that is older than a program's token, the program stops with a
+    `StorageError`, instead of serving its copy from before the restore.
+    """
     [address] = free_addresses(1)
     with ExitStack() as stack:
         with ReplicatedDict(tmp_path / "own", address=address, options=QUICK, timeout=60) as own:
@@ -281,14 +299,14 @@ def test_a_restored_cluster_stops_a_program_whose_token_it_lacks(tmp_path):
 
 
 def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
-    """It connects once the node has caught up."""
+    """A client retries while the node is too far behind to know its token, and connects once the node knows it."""
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path / "d", address=address) as node:
         token = parse_token(node.create_token("late", read=[""]))
         wire = wire_of(node)
         programs = wire._programs
         verifier_of = programs.verifier_of
-        answers = [None] * 3
+        answers = [None] * 3  # the first three lookups don't find the token
         programs.fresh_as_of = lambda: -inf
         wire.token_gate._timeout = 0.0
         programs.verifier_of = lambda token_id: answers.pop() if answers else verifier_of(token_id)
@@ -297,7 +315,7 @@ def test_a_client_keeps_trying_a_node_that_lags(tmp_path):
 
 
 def test_a_write_that_is_too_large_for_the_node_fails(tmp_path):
-    """The program keeps its connection, although the node would not read such a message from the holder of a token."""
+    """A token's write that is too large for the node raises `EncodingError`, and the program can go on writing."""
     [address] = free_addresses(1)
     with (
         ReplicatedDict(tmp_path / "d", address=address, options=Options(max_value_bytes=1000)) as node,

@@ -105,36 +105,36 @@ def test_restarted_peer_is_back_within_a_second(
     net.run(lambda: not two.up)
     caplog.clear()
     net.pass_time(20)
-    assert 20 / 0.55 < dial.call_count < 20 / 0.45
+    assert 20 / 0.55 < dial.call_count < 20 / 0.45  # one attempt every half second
     assert len(warnings(caplog)) == 1 and "Connection refused" in caplog.text
-    again = net.host(one.address, [two.address])
-    assert net.run(lambda: again.up and two.up) < 1.0
+    restarted_one = net.host(one.address, [two.address])
+    assert net.run(lambda: restarted_one.up and two.up) < 1.0
     assert two.events == [("+", one.address), ("-", one.address), ("+", one.address)]
-    serves(net, [again, two])
+    serves(net, [restarted_one, two])
     net.stop(two)  # the other way round: now the node that opens the connection comes back
-    net.run(lambda: not again.up)
-    back = net.host(two.address, [one.address])
-    assert net.run(lambda: again.up and back.up) < 1.0
+    net.run(lambda: not restarted_one.up)
+    restarted_two = net.host(two.address, [one.address])
+    assert net.run(lambda: restarted_one.up and restarted_two.up) < 1.0
 
 
 def test_a_silent_peer_is_disconnected(net: Net) -> None:
     """A peer that stops responding is disconnected within seconds, and connected again when it continues."""
     one, two, three = net.mesh(3, "secret")
-    net.hosts.remove(two)
+    net.hosts.remove(two)  # it no longer runs
     took = net.run(lambda: two.address not in one.up | three.up)
     assert 1.4 < took < 2.1
     net.hosts.append(two)
-    net.run(lambda: len(two.events) == 6 and len(two.up) == 2)
+    net.run(lambda: len(two.events) == 6 and len(two.up) == 2)  # three events for each peer: connected, lost, connected
     serves(net, [one, two, three])
 
 
 def test_a_blocked_node_keeps_its_peers(net: Net) -> None:
     """A node whose own thread was blocked does not conclude that its peers were silent."""
     hosts = net.mesh(3, "plain")
-    net.now += 10
+    net.now += 10  # no node runs during this time
     net.pass_time(3)
     serves(net, hosts)
-    assert all(len(host.events) == 2 for host in hosts)
+    assert all(len(host.events) == 2 for host in hosts)  # no connection was lost
 
 
 def test_idle_nodes_sleep(net: Net) -> None:
@@ -151,7 +151,7 @@ def test_idle_nodes_sleep(net: Net) -> None:
                 host.poller.poll(0)
                 host.wire.tick(net.now)
     assert rounds < 60 * 20
-    assert all(len(host.events) == 2 for host in hosts)
+    assert all(len(host.events) == 2 for host in hosts)  # no connection was lost
 
 
 def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> None:
@@ -306,7 +306,7 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
 
 @pytest.mark.parametrize("hangs", [False, True])
 def test_peers_reconnect_while_dns_is_down(net, names, caplog, hangs):
-    """They use the last answer, and say so."""
+    """If DNS fails or hangs, peers reconnect to each other's last known IP address, and log that."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
     a = f"a.test:{free_port()}"
     b = f"b.test:{free_port()}"
@@ -436,6 +436,7 @@ def test_a_call_is_given_up_when_the_peer_has_called(net: Net) -> None:
     with Stranger(hosts[0]) as stranger, socket.create_server(there, backlog=0):
         net.run(lambda: hosts[0].wire._peers[address].calling)
         RawPeer(net, stranger, hosts[0], address, "plain")
+        # The other member's, and the one that the peer opened.
         net.run(lambda: len(hosts[0].wire._connections) == 2, seconds=0.1)
 
 
@@ -506,7 +507,7 @@ def test_tiny_messages_are_bounded_too(net: Net, monkeypatch: pytest.MonkeyPatch
     one, two = net.mesh(2, "plain")
     live(one, two.address).sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     live(two, one.address).sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    net.hosts.remove(two)
+    net.hosts.remove(two)  # it stops reading
     sent = 0
     while one.send(two, TimeoutNow(1)):
         sent += 1
@@ -552,8 +553,9 @@ def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -
 
 
 def test_a_throttled_line_does_not_wait_for_the_lock_of_logging(caplog: pytest.LogCaptureFixture) -> None:
-    """`dictConfig` holds that lock while it creates handlers, which may use the dict. The line still gets the logger of
-    the module that wrote it."""
+    """`LogThrottle` in a node's thread doesn't wait for the lock of `logging`, which `dictConfig` holds while it
+    creates handlers that may use the dict. The line is written later, with the logger of the calling module.
+    """
     writer = logging_thread.LogWriter()
     writer.start()
     try:

@@ -86,8 +86,9 @@ def many_descriptors():
 )
 @pytest.mark.usefixtures("many_descriptors")
 def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: bool, slowness: int) -> None:
-    """Eight connections per millisecond are more than a node keeps. A member still gets in, even if it polls its
-    sockets only every few milliseconds. If the flood comes from another host, the member gets in within a second."""
+    """While eight unauthenticated connections per millisecond flood a node, a member still gets in, even if it polls
+    only every `slowness` milliseconds. If the flood comes from another host, that takes less than a second.
+    """
     host, returning = net.mesh(2, mode)
     held_back(host)  # or the returning node would get in when this one connects to it
     net.stop(returning)
@@ -105,15 +106,15 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
 
         while len(unauthenticated(host.wire._connections.values())) < UNAUTHENTICATED_MAX:
             flood()
-        again = net.host(returning.address, [host.address], mode)
-        net.hosts.remove(again)
+        restarted = net.host(returning.address, [host.address], mode)
+        net.hosts.remove(restarted)
         start = net.now
         while not host.up:
             assert net.now < start + 60, "it is kept out"
             for _ in range(slowness):
                 flood()
-            again.poller.poll(0)
-            again.wire.tick(net.now)
+            restarted.poller.poll(0)
+            restarted.wire.tick(net.now)
         assert len(unauthenticated(host.wire._connections.values())) <= UNAUTHENTICATED_MAX
         assert source == "127.0.0.1" or net.now < start + 1.0
 
@@ -190,7 +191,9 @@ def test_a_non_member_may_only_list_the_members(net: Net) -> None:
 
 @pytest.mark.parametrize("calls", [False, True])
 def test_a_successor_may_only_list_the_members(net: Net, calls: bool) -> None:
-    """A new node at a member's address is heard like a non-member if it knows of later members, whoever calls."""
+    """If a new node at a member's address knows of later membership changes, it is treated like a non-member: only its
+    list of members is read, whichever side calls. It connects normally once its identity is accepted.
+    """
     low, high = addresses(2)
     own, other = (high, low) if calls else (low, high)
     later = Lineage(b"origin", 7)

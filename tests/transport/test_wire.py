@@ -140,10 +140,12 @@ REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
 def test_an_unexpected_node_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
     """If one side is not the node that the other one expects, neither side opens, and both know why."""
     code, text, caller, called = REFUSED[who]
-    one: dict[str, Any] = {"address": HIGH, "called": LOW, **caller}
-    two: dict[str, Any] = {"address": LOW, **called}
+    caller_options: dict[str, Any] = {"address": HIGH, "called": LOW, **caller}
+    called_options: dict[str, Any] = {"address": LOW, **called}
     security = certificates.security(mode)
-    assert re.search(text, refused(End(security=security, **one), End(security=security, **two), code))
+    assert re.search(
+        text, refused(End(security=security, **caller_options), End(security=security, **called_options), code)
+    )
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -196,7 +198,7 @@ def test_the_called_side_must_prove_itself_too(own: bool) -> None:
 
 
 def test_the_handshake_must_end_in_a_ping() -> None:
-    """The called side opens only when it receives that."""
+    """The called side refuses the connection if the last frame of the handshake is anything but a single ping."""
     caller = End(HIGH, PLAIN, called=LOW)
     called = End(LOW, PLAIN)
     called.receive(caller.take())
@@ -253,7 +255,7 @@ def test_certificate_with_undecodable_names(who: str, certificates: Certificates
 def test_certificate_may_be_for_a_listed_name(certificates: Certificates) -> None:
     """A certificate for one of `TLS.names` is valid for any member."""
     tls = replace(certificates.issue("listed", "replidict.example"), names=("replidict.example",))
-    pair(security_for(LOW, tls, None, False))
+    pair(security_for(LOW, tls, None, False))  # asserts that both sides open
 
 
 def test_an_intermediate_authority(certificates: Certificates) -> None:
@@ -263,12 +265,12 @@ def test_an_intermediate_authority(certificates: Certificates) -> None:
     signer = root.create_child_ca()
     other = root.create_child_ca()
     ca = certificates.write("signer.pem", signer.cert_pem)
-    mine, foreign = (
+    own, foreign = (
         security_for(LOW, replace(certificates.issue(name, "127.0.0.1", by=by), ca=ca), None, False)
         for name, by in (("mine", signer), ("foreign", other))
     )
-    pair(mine)
-    caller, called = between("caller", foreign, mine)
+    pair(own)  # asserts that both sides open
+    caller, called = between("caller", foreign, own)
     link(caller, called)
     assert (called.opened, called.code) == (0, "certificate")
 
