@@ -231,8 +231,8 @@ def test_some_imports_are_forbidden() -> None:
 
 
 def test_the_api_asks_the_copy():
-    """`api` and `aio` read keys through a `Keyspace`, and ask the copy for everything else. So a copy need not be a
-    whole state machine."""
+    """The modules in `api` and `aio` neither import the state machine nor use a `.machine` attribute. They go through
+    `Keyspace` and the local copy, which therefore need not be a whole state machine."""
     ours = [module for module in modules() if folder_of(module) in ("api", "aio")]
     wrong = [f"{each}:{node.lineno}" for each in ours for node in nodes(each, ast.Attribute) if node.attr == "machine"]
     forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination", "local_copy.key_ranges"}
@@ -241,7 +241,8 @@ def test_the_api_asks_the_copy():
 
 
 def test_raft_knows_only_the_interface_of_the_state_machine():
-    """Without the implementation's class, mypy refuses any attribute that `FSM` doesn't declare."""
+    """The modules in `raft` don't import the state machine's implementation, so mypy refuses any attribute that the
+    interface `FSM` doesn't declare."""
     forbidden = {"fsm.state_machine", "fsm.key_map", "fsm.coordination"}
     assert not [module for module in modules() if folder_of(module) == "raft" and inner_imports(module) & forbidden]
 
@@ -260,7 +261,7 @@ def test_the_tests_mirror_the_package():
 
 
 def test_only_support_knows_how_a_dict_is_put_together():
-    """Tests reach the runner and the copy through `tests.support.internals`."""
+    """No test uses a dict's private `_runner` directly. Tests go through `tests.support.internals`."""
     exempt = TESTS / "compat" / "data" / "make.py"  # runs with an earlier release
     wrong = [
         f"{path.relative_to(TESTS)}:{node.lineno}"
@@ -309,7 +310,8 @@ def test_no_import_is_circular() -> None:
 
 
 def test_no_import_of_the_benchmarks_is_circular() -> None:
-    """Neither between their modules nor between their folders, and not within functions either."""
+    """The benchmarks have no circular imports between modules or between folders, including imports inside
+    functions."""
     by_module: dict[str, set[str]] = {}
     by_folder: dict[str, set[str]] = {}
     for path in (TESTS.parent / "benchmarks").rglob("*.py"):
@@ -362,19 +364,21 @@ def test_no_pickle() -> None:
 
 
 def test_no_code_searches_the_text_of_our_errors() -> None:
-    """Rewording a message must not change what happens. The two exceptions read errors of Python and of pydantic."""
+    """The package doesn't search the text of its own errors, so rewording a message can't change behaviour. The two
+    modules that do search read errors of Python and of pydantic."""
     search = re.compile(r"""["A-Z] (not )?in str\((error|failure|refusal)|str\((error|failure|refusal)\)\.\w+with""")
     searching = {module for module in modules() if search.search(path_of(module).read_text())}
     assert searching == {"cli.formats.input_limits", "calls.typed.conversion"}
 
 
 def test_pysyncobj_is_used_through_its_public_names() -> None:
-    """So a new release of it can be installed. A transport also calls the hooks that `Transport` has for subclasses."""
+    """No module mentions PySyncObj's `SyncObj` class or its private attributes, so that a new release of PySyncObj can
+    be installed."""
     assert [module for module in modules() if re.search(r"\b_?SyncObj", path_of(module).read_text())] == []
 
 
 def test_two_modules_import_pysyncobj() -> None:
-    """The others take its names from them, so a reader sees at once what it is used for."""
+    """Only two modules import from PySyncObj, so a reader sees at once what it is used for."""
     importers = {module for module in modules() if "from pysyncobj" in path_of(module).read_text()}
     assert importers == {"messages.transport", "runtime.poller"}
 
@@ -461,7 +465,7 @@ def test_init_only_names() -> None:
 
 
 def test_a_statement_assigns_one_thing() -> None:
-    """There is no `a = b = x`, and `a, b = x, y` is only for values that are exchanged."""
+    """The package has no `a = b = x`, and uses `a, b = x, y` only to exchange values."""
 
     def assigns_several(node: ast.Assign) -> bool:
         target, *others = node.targets
@@ -512,8 +516,8 @@ def test_every_public_item_inside_is_described() -> None:
 
 
 def test_the_error_tree() -> None:
-    """No error is a subclass of another one. All have the same base, and a built-in class that other programs would
-    catch."""
+    """Each of the main exceptions derives directly from `ReplidictError`, and from the built-in class that programs
+    would catch. None is a subclass of another."""
     tree = {
         replidict.NotCommitted: Exception, replidict.OutcomeUnknown: TimeoutError, replidict.ReadTimeout: TimeoutError,
         replidict.ClosedError: ValueError, replidict.StorageError: Exception, replidict.EncodingError: TypeError,

@@ -23,7 +23,8 @@ def save(file, text, encoding="utf-16-le"):
 
 @every_encoding
 def test_a_secret_is_what_was_typed(tmp_path, encoding):
-    """That includes a program that reads the file itself, with the default encoding of Windows."""
+    """A secret or HTTP token that was saved with a byte order mark and a Windows line ending is read as it was typed,
+    even if the program reads the file itself in Windows's default encoding. A file with no text is refused."""
     file = save(tmp_path / "secret", SECRET, encoding)
     for given in (SecretFiles((str(file),)).read(), file.read_bytes(), file.read_text("cp1252").strip()):
         assert security_for(ADDRESS, None, given, False).secret == SECRET.encode()
@@ -34,7 +35,8 @@ def test_a_secret_is_what_was_typed(tmp_path, encoding):
 
 @every_encoding
 def test_a_token_is_what_was_typed(tmp_path, encoding):
-    """That includes `token=Path(...).read_text`, which the guide recommends."""
+    """An access token that was saved with a byte order mark and a Windows line ending is read as it was typed, also
+    with `token=Path(...).read_text`, which the guide recommends."""
     token = new_token()
     file = save(tmp_path / "token", token, encoding)
     for given in (TokenFile(str(file)), file.read_text, file.read_text("cp1252")):
@@ -43,12 +45,14 @@ def test_a_token_is_what_was_typed(tmp_path, encoding):
 
 @pytest.mark.parametrize("secret", [b" spaces count ", "pässwörter".encode(), bytes(range(32)), b"\xff\xfe" * 8])
 def test_other_secrets_are_unchanged(secret):
-    """Random bytes may begin like UTF-16."""
+    """`as_typed` leaves other secrets unchanged, including spaces at the ends, and random bytes that begin like
+    UTF-16."""
     assert as_typed(secret) == secret
 
 
 def test_differently_saved_files_fit_together(tmp_path):
-    """None of them counts as an old secret."""
+    """A node, the command and a client can use the same secret from files with different encodings. The client's secret
+    is not reported as an old one."""
     (address,) = free_addresses(1)
     secret = read_secret(save(tmp_path / "notepad", SECRET, "utf-8"))
     with ReplicatedDict(tmp_path / "n", address=address, secret=secret) as d:

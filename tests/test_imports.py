@@ -30,7 +30,7 @@ print(replidict.aio.open.__name__, hasattr(replidict, "other"))
 
 
 def test_a_command_loads_only_what_it_needs():
-    """`get` needs neither the dict's API nor a node."""
+    """The command `replidict get` imports neither the dict's API nor Raft."""
     command = [sys.executable, "-X", "importtime", COMMAND, "get", "--help"]
     imported = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
     assert "replidict.client.rpc" in imported and not {"replidict.api", "replidict.raft"} & {*imported}
@@ -39,7 +39,8 @@ def test_a_command_loads_only_what_it_needs():
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("use", ["from replidict import Options", "from replidict import *", "replidict.aio"])
 def test_the_command_s_process_has_all_public_names(use):
-    """It loads them on first use, for instance for a custom codec."""
+    """The command imports the package lazily, but code in its process, such as a custom codec, can still use all public
+    names."""
     program = f"""
 import _replidict_command
 _replidict_command._import_package_lazily()

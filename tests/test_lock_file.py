@@ -15,12 +15,14 @@ UNLOCKED_GROUPS = {"bench", "picture"}
 
 
 def test_it_has_only_versions():
-    """The address of an index or a local path would tie it to the machine that made it."""
+    """Each line of constraints.txt only pins a version. The address of an index or a local path would tie the file to
+    the machine that made it."""
     assert [line for line in LINES if not PIN.fullmatch(line)] == []
 
 
 def test_every_dependency_is_pinned_to_an_allowed_version():
-    """This fails if pyproject.toml was changed without `make lock`."""
+    """Every dependency in pyproject.toml is pinned in constraints.txt to a version that it allows. This fails if
+    pyproject.toml was changed without `make lock`."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     groups = [group for name, group in settings["dependency-groups"].items() if name not in UNLOCKED_GROUPS]
     listed = chain(settings["project"]["dependencies"], *settings["project"]["optional-dependencies"].values(), *groups)

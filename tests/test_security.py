@@ -78,8 +78,8 @@ def test_str_and_bytes_secrets_are_the_same() -> None:
 
 
 def test_keys_are_kept_for_few_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The keys for the first few clusters are cached. Those for later ones are not, so strangers can't fill the
-    memory."""
+    """The keys that are derived from a secret are cached only for the first `KEYS_MAX` cluster IDs, so that strangers
+    can't fill the memory by naming new ones."""
     monkeypatch.setattr("replidict.security.KEYS_MAX", 2)
     security = security_for("127.0.0.1:7000", None, SECRET, False)
     first = security.stretch("own")
@@ -105,9 +105,9 @@ def test_bad_files_are_named(which: str, certificates: Certificates, tmp_path: P
 
 def test_key_of_another_certificate(certificates: Certificates) -> None:
     """A key that does not belong to the certificate is refused, and the error names both files."""
-    one, two = (certificates.issue(name, "127.0.0.1") for name in ("one", "two"))
+    first, second = (certificates.issue(name, "127.0.0.1") for name in ("one", "two"))
     with pytest.raises(SecurityError, match=r"one\.pem.*two\.pem.*belongs"):
-        security_for("127.0.0.1:7000", replace(one, key=two.key), None, False)
+        security_for("127.0.0.1:7000", replace(first, key=second.key), None, False)
 
 
 @pytest.mark.parametrize("year", [1999, 2049, 2050, 9999])

@@ -35,7 +35,8 @@ def test_teardown(hanging_teardown):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["test_call", "test_teardown"])
 def test_a_hanging_test_fails_with_all_stacks(tmp_path, pytestconfig, name):
-    """That also holds if the test has failed, and its teardown hangs."""
+    """A test that hangs is ended after the time limit, and the output shows the stacks of all threads. That also holds
+    if a failed test hangs in its teardown."""
     assert float(pytestconfig.getini("faulthandler_timeout")) > 0
     (tmp_path / "test_hangs.py").write_text(HANGS)
     options = ["-c", "pyproject.toml", "-o", "faulthandler_timeout=2", "--disable-plugin-autoload"]

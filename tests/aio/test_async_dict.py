@@ -136,8 +136,8 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_it_does_what_the_methods_for_threads_do(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each method gives the same result as that of `ReplicatedDict`, or raises the same error with the same text.
-    None blocks the event loop."""
+    """Each method of `AsyncDict` gives the same result as that of `ReplicatedDict`, or raises the same error with the
+    same text. No method blocks the event loop."""
 
     def outcome(call: Callable[[], Any]) -> object:
         try:
@@ -154,33 +154,35 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path, kind: str, monk
         return await result
 
     with (
-        alone(tmp_path / "one", kind, options=QUICK, timeout=60) as one,
-        alone(tmp_path / "two", kind, options=QUICK, timeout=60) as two,
+        alone(tmp_path / "one", kind, options=QUICK, timeout=60) as blocking_dict,
+        alone(tmp_path / "two", kind, options=QUICK, timeout=60) as async_dict,
         asyncio.Runner(debug=True) as runner,
     ):
-        never_blocks_a_loop(two, monkeypatch)
+        never_blocks_a_loop(async_dict, monkeypatch)
         for name, args, kwargs in OPERATIONS:
-            expected = outcome(lambda: getattr(one, name)(*args, **kwargs))  # noqa: B023
-            found = outcome(lambda: runner.run(call(two.aio, name, args, kwargs)))  # noqa: B023
+            expected = outcome(lambda: getattr(blocking_dict, name)(*args, **kwargs))  # noqa: B023
+            found = outcome(lambda: runner.run(call(async_dict.aio, name, args, kwargs)))  # noqa: B023
             assert found == expected, (name, args)
-            assert two.snapshot() == one.snapshot()
+            assert async_dict.snapshot() == blocking_dict.snapshot()
 
 
 def test_no_method_is_missing() -> None:
     """`AsyncDict` has the methods of `ReplicatedDict`, with the same parameters. Those that may wait are coroutines."""
-    without = {"aio", "attach", "connect", "copy", "restore", "submit"}
-    plain = {
+    only_blocking = {"aio", "attach", "connect", "copy", "restore", "submit"}
+    not_coroutines = {
         "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "queues", "register", "revision",
         "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
         "edit", "on_change",
     }  # fmt: skip
-    names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - without
+    names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - only_blocking
     assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names | {"read"}
-    assert {name for name in names if not inspect.iscoroutinefunction(getattr(AsyncDict, name))} == plain
+    assert {name for name in names if not inspect.iscoroutinefunction(getattr(AsyncDict, name))} == not_coroutines
     for name in names - {"revision"}:
-        theirs, ours = (inspect.signature(getattr(kind, name)).parameters for kind in (ReplicatedDict, AsyncDict))
-        assert [(p.name, p.kind, p.default) for p in ours.values() if p.name != "default"] == [
-            (p.name, p.kind, p.default) for p in theirs.values() if p.name != "default"
+        of_blocking, of_async = (
+            inspect.signature(getattr(kind, name)).parameters for kind in (ReplicatedDict, AsyncDict)
+        )
+        assert [(p.name, p.kind, p.default) for p in of_async.values() if p.name != "default"] == [
+            (p.name, p.kind, p.default) for p in of_blocking.values() if p.name != "default"
         ], name
     assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
@@ -190,7 +192,8 @@ def test_no_method_is_missing() -> None:
 
 @pytest.mark.needs_copy("a read that needs the node must be awaited")
 def test_reads_of_memory_need_no_await(d: Dict) -> None:
-    """Plain reads are those of the dict. `d.aio` is always the same object, and `sync` is the dict."""
+    """On an `AsyncDict`, reads from the local copy need no `await`, and give the dict's content. `d.aio` is always the
+    same object, and its `sync` is `d`."""
     d.update({"a": 1, "b": 2})
     a = d.aio
     assert a is d.aio and a.sync is d
@@ -218,8 +221,8 @@ async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> 
 
 @in_a_loop
 async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An event loop is woken once for all answers of a step of the node, and no thread is started. The
-    node is embedded, because another one's answers may arrive in any number of steps."""
+    """When an embedded node answers 200 writes in one step, it wakes the event loop only once, and no thread is started
+    for them."""
     d = replidict_dict
     a = d.aio
     woken: list[int] = []
@@ -246,8 +249,8 @@ async def test_answers_of_a_step_come_together(replidict_dict: Dict, monkeypatch
 
 @in_a_loop
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
-    """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers,
-    even if the process doesn't know that it is large."""
+    """Nodes keep the results of each batch for a while. So 40 concurrent `setdefault` calls that all return a large
+    value are spread over several batches."""
     d["large"] = bytes(600_000)
     proposals = copy_of(d).proposals
 
@@ -314,8 +317,8 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
 
 
 def test_there_is_no_leader(tmp_path: Path) -> None:
-    """Without a leader, calls raise the same errors as for threads when their timeout has expired. A cancelled write
-    may still be applied, until its timeout expires."""
+    """Without a leader, coroutines raise the same errors as blocking calls when their timeout expires. A cancelled
+    write is still applied if a leader appears before its timeout, and otherwise never."""
     addresses = free_addresses(2)
 
     async def main(a: Async) -> None:
@@ -342,13 +345,13 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
                 await task
         await until(lambda: len(copy_of(a.sync).proposals._detached) == 1, "one write is given up")
 
-    with open_member(tmp_path, addresses, 0, timeout=0.3) as one:
-        asyncio.run(main(one.aio), debug=True)
+    with open_member(tmp_path, addresses, 0, timeout=0.3) as member:
+        asyncio.run(main(member.aio), debug=True)
         with open_member(tmp_path, addresses, 1):
-            assert one.wait_ready(60)
-            wait_until(lambda: "written" in one, "the cancelled write is applied")
-            one.barrier(timeout=60)
-            assert list(one) == ["written"]
+            assert member.wait_ready(60)
+            wait_until(lambda: "written" in member, "the cancelled write is applied")
+            member.barrier(timeout=60)
+            assert list(member) == ["written"]
 
 
 @in_a_loop
@@ -496,6 +499,7 @@ async def test_transactions(a: Async) -> None:
             t["b"] = 1 / 0
     assert await a.snapshot() == {"a": 10, "b": 20}
 
+    # A conflict that is raised inside a task group also makes `transact` run the function again.
     async def in_a_group(t: Any) -> None:
         async with asyncio.TaskGroup() as group:
             t["b"] = t["a"] if t["a"] > 10 else await meanwhile(a.update, {"a": 11, "c": 0}) or t["c"]
@@ -506,10 +510,10 @@ async def test_transactions(a: Async) -> None:
 
 @in_a_loop
 async def test_one_leads(tmp_path: Path) -> None:
-    """Only one candidate runs the work. The work is cancelled when its lock is lost, moves to another candidate when
-    its own one stops, and runs again after an error."""
+    """Only one candidate of `run_as_leader` runs its coroutine. The coroutine runs again after an error, and is
+    cancelled when its lock is lost. Another candidate takes over when the leader loses the lock or stops."""
     with cluster(tmp_path, 2) as nodes:
-        one, two = (node.aio for node in nodes)
+        first_node, second_node = (node.aio for node in nodes)
         leading: list[str] = []
 
         def work(name: str) -> Callable[[Held], Awaitable[None]]:
@@ -524,30 +528,30 @@ async def test_one_leads(tmp_path: Path) -> None:
 
             return lead
 
-        async with one.run_as_leader("work", work("one")) as first:
+        async with first_node.run_as_leader("work", work("one")) as first:
             await until(lambda: leading == ["one", "one ends", "one"], "it is tried again")
             assert first.is_leader and ", leader>" in repr(first) and isinstance(first.error, OSError)
-            leader = one.leader("work")
+            leader = first_node.leader("work")
             assert leader is not None
-            async with two.run_as_leader("work", work("two")) as second:
-                await until(lambda: one.locks()[0].waiters == 1, "the other one stands, too")
+            async with second_node.run_as_leader("work", work("two")) as second:
+                await until(lambda: first_node.locks()[0].waiters == 1, "the other one stands, too")
                 assert not second.is_leader
-                assert await two.break_lock("work", token=leader.token)
+                assert await second_node.break_lock("work", token=leader.token)
                 await until(lambda: sorted(leading[3:]) == ["one ends", "two"], "it was lost, and is led elsewhere")
                 await until(lambda: second.is_leader and not first.is_leader, "and both know")
             await until(lambda: leading[5:] == ["two ends", "one"], "it comes back")
         assert leading[7:] == ["one ends"] and "stopped" in repr(first)
-        done = one.run_as_leader("work", lambda held: asyncio.sleep(0))
+        done = first_node.run_as_leader("work", lambda held: asyncio.sleep(0))
         await done.wait()
-        assert done.error is None and one.locks() == ()
+        assert done.error is None and first_node.locks() == ()
 
 
 @in_a_loop
 async def test_work_that_ends_because_the_lock_was_lost_has_not_failed(
     a: Async, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Work that raises `LockLost` because it has lost its lock starts again at once, without the pause that follows
-    other errors."""
+    """If the coroutine of `run_as_leader` raises `LockLost` because its lock was broken, it starts again at once,
+    without the pause that follows other errors."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
         monkeypatch.setattr(f"replidict.api.leadership.{pause}", 3600)
     tokens: list[int] = []
@@ -568,7 +572,7 @@ async def test_work_that_ends_because_the_lock_was_lost_has_not_failed(
 
 @in_a_loop
 async def test_work_that_is_no_coroutine_function(a: Async) -> None:
-    """If the work is a plain function, the error says that its result can't be awaited."""
+    """If `aio.run_as_leader` gets a plain function, the candidate's error says that the result can't be awaited."""
     async with a.run_as_leader("work", lambda held: held.name) as candidate:  # type: ignore[arg-type,return-value]
         await until(lambda: candidate.error is not None, "its work was called")
         assert "it returned 'work', which can't be awaited" in str(candidate.error)
@@ -578,7 +582,8 @@ async def test_work_that_is_no_coroutine_function(a: Async) -> None:
 async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(
     replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While an embedded node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
+    """While the local copy is not readable, a watch can't take its snapshot. `next` still returns None after its
+    timeout, and closing the watch ends a `next` without a timeout."""
     d = replidict_dict
     node = node_of(d)
     monkeypatch.setattr(node, "_has_what_readers_saw", lambda: False)
@@ -597,7 +602,8 @@ async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(
 @pytest.mark.parametrize("kind", ["attached", "attached-none"])
 @in_a_loop
 async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path, kind: str) -> None:
-    """A candidate in an attached process waits for the copy for longer than plain reads do."""
+    """If the local copy of an attached process is unreadable for longer than the dict's timeout, `run_as_leader` keeps
+    waiting without an error, and leads once the copy is readable."""
     with alone(tmp_path / "d", kind) as d:
         node = copy_of(d)
         node.timeout = 0.01

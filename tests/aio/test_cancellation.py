@@ -238,26 +238,26 @@ def test_cancelled_while_it_stands_in_line(d: Dict, how: How, scenario: Scenario
 
 @EACH_HOW
 def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
-    """If the task of a candidate is cancelled from outside, as at the end of its event loop, it ends its work and then
-    releases the lock."""
+    """If the task of a `run_as_leader` candidate is cancelled from outside at any `await`, the candidate ends its
+    coroutine and leaves no lock behind."""
 
     async def candidate() -> None:
-        works: list[str] = []
+        steps: list[str] = []
 
         async def work(held: Held) -> None:
-            works.append("begins")
+            steps.append("begins")
             try:
                 await asyncio.sleep(0)
                 await asyncio.sleep(0)
             finally:
                 await asyncio.sleep(0.002)
-                works.append("ends")
+                steps.append("ends")
 
-        standing = d.aio.run_as_leader("x", work)
-        standing._task.cancel()  # cancelled before it starts, because the test runs `_campaign` itself
-        await asyncio.wait([standing._task])
-        await standing._campaign()
-        assert works == ["begins", "ends"]
+        leadership = d.aio.run_as_leader("x", work)
+        leadership._task.cancel()  # cancelled before it starts, because the test runs `_campaign` itself
+        await asyncio.wait([leadership._task])
+        await leadership._campaign()
+        assert steps == ["begins", "ends"]
 
     cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d))
 
@@ -285,8 +285,8 @@ async def test_members_is_cancelled_while_no_node_answers(tmp_path: Path) -> Non
 
 @in_a_loop
 async def test_stopped_twice(d: Dict) -> None:
-    """If two callers stop a candidate, both wait until its work has ended. The work holds the lock until then, and its
-    error is kept."""
+    """If two callers stop a candidate of `run_as_leader`, the second also waits until the coroutine has ended. The lock
+    is held until then, and the coroutine's error is kept."""
     begun = asyncio.Event()
     held_to_the_end = False
 
@@ -300,14 +300,14 @@ async def test_stopped_twice(d: Dict) -> None:
             held_to_the_end = bool(d.locks())
             raise OSError("it could not end well")
 
-    async with d.aio.run_as_leader("x", work) as standing:
+    async with d.aio.run_as_leader("x", work) as candidate:
         await begun.wait()
-        first = asyncio.ensure_future(standing.stop())
+        first_stop = asyncio.ensure_future(candidate.stop())
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        await standing.stop()
-        assert held_to_the_end and isinstance(standing.error, OSError)
-        await first
+        await candidate.stop()
+        assert held_to_the_end and isinstance(candidate.error, OSError)
+        await first_stop
     await until(lambda: nothing_is_left(d), "nothing is left")
 
 
@@ -416,7 +416,8 @@ def test_a_group_ends_together(d: Dict) -> None:
 
 
 def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """anyio cancels a task again and again, but the task must not wake each time while it waits for its thread."""
+    """anyio cancels a task again and again. A task that waits for its thread in `in_thread` must not wake up for each
+    cancellation."""
     wait = Mock(wraps=asyncio.wait)
     monkeypatch.setattr(asyncio, "wait", wait)
 

@@ -56,7 +56,8 @@ CALLS = {
 @pytest.mark.parametrize("call", CALLS)
 @in_a_loop
 async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call, copy):
-    """A coroutine may be the first use of a shared dict. It never waits for the copy by blocking its thread."""
+    """Any coroutine may be the first use of an attached dict. It waits for the local copy to load without blocking the
+    event loop."""
     with (
         alone(tmp_path / "d", "attached", timeout=60),
         ReplicatedDict.attach(tmp_path / "d", timeout=60, copy=copy) as d,
@@ -68,7 +69,8 @@ async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call, copy):
 
 @in_a_loop
 async def test_following_a_stream_does_not_wait_for_a_leader(tmp_path, monkeypatch):
-    """A restarted member's copy is not ready without a leader. Its followers miss no entry, and can be closed."""
+    """After a restart without a leader, a member's copy is not ready. Opening or closing a stream's reader doesn't
+    block the event loop then, and the readers miss no entry once a leader is elected."""
     peers = free_addresses(2)
 
     def member(number):
@@ -79,18 +81,19 @@ async def test_following_a_stream_does_not_wait_for_a_leader(tmp_path, monkeypat
     with member(0) as d:
         never_blocks_a_loop(d, monkeypatch)
         stream = d.aio.stream("s/")
-        new, every, closed = stream.follow(), stream.follow(after=0), stream.follow()
+        from_now, from_start, closed = stream.follow(), stream.follow(after=0), stream.follow()
         closed.close()
         assert [entry async for entry in closed] == []
         with member(1) as other:
             other.stream("s/").append("new")
-            assert await new.next(60) == (2, "new")
-            assert await every.next(60) == (1, "old")
+            assert await from_now.next(60) == (2, "new")
+            assert await from_start.next(60) == (1, "old")
 
 
 @in_a_loop
 async def test_opening_loads_the_copy(tmp_path):
-    """After `aio.attach`, even plain reads and `watch`, which are not coroutines, have nothing to wait for."""
+    """`aio.attach` loads the local copy before it returns, so that plain reads, which are not coroutines, never
+    block."""
     with alone(tmp_path / "d", "attached", timeout=60):
         async with aio.attach(tmp_path / "d", timeout=60) as a:
             assert copy_of(a).is_readable

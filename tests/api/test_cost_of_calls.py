@@ -143,7 +143,8 @@ OPTIONS = replace(STEADY, durability="process", scrub_bytes_per_second=0)
 
 
 def test_other_keys_watches_queues_and_quotas_cost_a_call_nothing(tmp_path, work):
-    """That holds in the caller, with or without a copy, in its node, and on a follower."""
+    """With ten times as many unrelated keys, watches, queues and quotas, a call runs no more lines of Python, whether
+    in the caller, in its node or on a follower. Only the statements in `MUST_GROW` are exceptions."""
     with cluster(tmp_path, 2, options=OPTIONS, timeout=60) as nodes, ExitStack() as stack:
         leader = leader_of(nodes)
         [follower] = [node for node in nodes if node is not leader]
@@ -234,12 +235,14 @@ PARTS = [single_keys, pages, a_small_sub_dict, one_of_many]
 
 
 def fill(d, size):
+    """Replace the dict's content with `size` keys under "large/", and six small sub-dicts."""
     d.clear()
     d.update({f"large/{number}": number for number in range(size)})
     d.update({f"small/{n}/{number}": number for n in range(6) for number in range(SMALL)})
 
 
 def work_outside(work, d, size, scene):
+    """Return the work of each statement when the programs are called on the dict itself."""
     log = d.stream("log/")
     jobs = d.queue("jobs/")
     d.transact(lambda t: [(log.append(number, t), jobs.put(number, t)) for number in range(size)])
@@ -250,6 +253,7 @@ def work_outside(work, d, size, scene):
 
 
 def work_inside(work, d, size, scene):
+    """Return the work of each statement when the programs are called on a transaction that has read many keys."""
     with d.transaction() as t:
         for number in range(size // 5):
             t.get(f"large/{number}"), list(t.sub(f"absent/{number}/"))
@@ -273,8 +277,8 @@ def work_inside(work, d, size, scene):
     ],
 )
 def test_a_call_costs_no_more_than_its_job(tmp_path, work, kind, work_in, scene):
-    """Neither the size of the dict matters, nor what the caller has read or written before. The exceptions are listed
-    in docs/guides/performance.md."""
+    """The work of a call doesn't grow with the size of the dict, or with what the caller has read or written before.
+    The exceptions are listed in docs/guides/performance.md."""
     with cluster(tmp_path, 1, options=OPTIONS, timeout=60) as [node], ExitStack() as stack:
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path, kind, timeout=60)())
         if scene == "beside a writer":
@@ -288,7 +292,8 @@ def test_a_call_costs_no_more_than_its_job(tmp_path, work, kind, work_in, scene)
 
 
 def test_every_public_method_is_measured():
-    """Except for those that manage the node or the cluster."""
+    """The programs that this file measures call every public method of the dict and of a transaction, except for the
+    methods that manage the node or the cluster."""
     source = inspect.getsource(every_call) + Path(__file__).read_text()
     in_transactions = "".join(map(inspect.getsource, PARTS))
     for kind, calls in (ReplicatedDict, source), (Transaction, in_transactions):

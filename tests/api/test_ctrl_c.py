@@ -20,7 +20,7 @@ FOR_EVER = 36_000
 
 
 @contextmanager
-def doomed(root, kind="own"):
+def dict_that_can_lose_its_majority(root, kind="own"):
     """Yield a dict, and a function that takes its majority away."""
     with cluster(root, 2, options=QUICK, timeout=60) as (node, other):
         d = node if kind == "own" else opener_for(node, root / "n0", kind, timeout=60)()
@@ -32,9 +32,10 @@ def doomed(root, kind="own"):
 
 @pytest.mark.parametrize("kind", ["own", "attached", "connected-none"])
 def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
-    """The writes say that they were not confirmed."""
+    """Ctrl-C ends a program that holds locks and leases and has lost its majority. The future of a pending write then
+    reports that the write was not confirmed."""
     leads = threading.Event()
-    with pytest.raises(KeyboardInterrupt), doomed(tmp_path, kind) as (d, lose_majority):
+    with pytest.raises(KeyboardInterrupt), dict_that_can_lose_its_majority(tmp_path, kind) as (d, lose_majority):
         candidate = d.run_as_leader("leader", lambda held: leads.set() or held.lost.wait(), ttl=FOR_EVER)
         assert leads.wait(60)
         with d.lock("lock", ttl=FOR_EVER), d.lease(ttl=FOR_EVER), d.register("me", 1, ttl=FOR_EVER):
@@ -48,9 +49,9 @@ def test_it_holds_locks_and_has_writes_pending(tmp_path, kind):
 
 
 def test_a_leaders_work_is_writing(tmp_path):
-    """That write would wait for a majority."""
+    """After Ctrl-C, stopping `run_as_leader` doesn't hang on a function whose write waits for a lost majority."""
     is_writing = threading.Event()
-    with pytest.raises(KeyboardInterrupt), doomed(tmp_path) as (d, lose_majority):
+    with pytest.raises(KeyboardInterrupt), dict_that_can_lose_its_majority(tmp_path) as (d, lose_majority):
 
         def work(held):
             lose_majority()
@@ -66,20 +67,21 @@ def test_a_leaders_work_is_writing(tmp_path):
 
 
 def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
-    """The time for an election counts from the loss of the leader, not from Ctrl-C."""
+    """After Ctrl-C, `stop` waits for the function of `run_as_leader` to return, even if the cluster briefly has no
+    leader five seconds later. The time allowed for an election counts from the loss of the leader, not from Ctrl-C."""
     leads = threading.Event()
     may_return = threading.Event()
-    looks = [(5.0, True), (5.1, False), (5.2, True)]  # the time, and whether there is a leader
+    leader_checks = [(5.0, True), (5.1, False), (5.2, True)]  # the time, and whether there is a leader
     now = 0.0
 
     def has_leader(copy):
         nonlocal now
         if threading.current_thread() is not threading.main_thread():
             return True
-        if not looks:
+        if not leader_checks:
             may_return.set()
             return True
-        now, answer = looks.pop(0)
+        now, answer = leader_checks.pop(0)
         return answer
 
     candidate = d.run_as_leader("leader", lambda held: leads.set() or may_return.wait(60))
@@ -96,7 +98,8 @@ def test_a_short_election_does_not_cut_a_leaders_cleanup_short(d, monkeypatch):
 
 
 def test_a_coroutine(tmp_path):
-    """asyncio turns Ctrl-C into the cancellation of the main task."""
+    """Ctrl-C ends an asyncio program that holds a lock, runs as leader and has a pending write, although it has lost
+    its majority. asyncio delivers Ctrl-C by cancelling the main task."""
 
     async def main(a, lose_majority):
         leads = asyncio.Event()
@@ -115,14 +118,15 @@ def test_a_coroutine(tmp_path):
         finally:
             await a.close()
 
-    with doomed(tmp_path) as (d, lose_majority), pytest.raises(KeyboardInterrupt):
+    with dict_that_can_lose_its_majority(tmp_path) as (d, lose_majority), pytest.raises(KeyboardInterrupt):
         asyncio.run(main(d.aio, lose_majority))
 
 
 @pytest.mark.parametrize("is_writing", [False, True])
 def test_a_worker(tmp_path, caplog, is_writing):
-    """Its handler waits for a write, or has finished a job that can't be removed."""
-    with doomed(tmp_path) as (d, lose_majority):
+    """Without a majority, Ctrl-C ends `Queue.work` and a message is logged. The handler is either waiting for a write,
+    or has finished a job that can't be removed from the queue."""
+    with dict_that_can_lose_its_majority(tmp_path) as (d, lose_majority):
         jobs = d.queue("jobs/", ttl=FOR_EVER)
         jobs.put(1)
 
@@ -137,7 +141,8 @@ def test_a_worker(tmp_path, caplog, is_writing):
 
 
 def test_the_dict_is_closed_at_exit(tmp_path):
-    """Python is no longer handling the `KeyboardInterrupt` then."""
+    """A program that dies of `KeyboardInterrupt` with a pending write exits and reports the write, although Python is
+    no longer handling the exception when the dict is closed at exit."""
     address, peer = free_addresses(2)
     program = f"""if True:
         from replidict import ReplicatedDict
@@ -150,7 +155,7 @@ def test_the_dict_is_closed_at_exit(tmp_path):
 
 
 def test_with_a_leader_nothing_is_dropped(d):
-    """However slow the node is, a release is applied before the call returns."""
+    """If the cluster has a leader, Ctrl-C loses nothing: the lock is released and the pending write is applied."""
     with suppress(KeyboardInterrupt), d.lock("lock"):
         with standing_still(d):
             pending = d.submit("k", 1)

@@ -47,7 +47,8 @@ FORMATS = {
 }
 
 
-def in_new_dict(codec):
+def with_labels(codec):
+    """Wrap a codec as a new dict does, which labels the values with the format that they were written in."""
     return labelled(codec, lambda: True)
 
 
@@ -57,13 +58,13 @@ def test_no_codec_misreads_another(writer):
     stored = 0
     for value in [*range(-40, 130), "", "7", "50", b"7", b"\x07", None, [1], {"a": 1}]:
         try:
-            data = in_new_dict(FORMATS[writer]).encode(value)
+            data = with_labels(FORMATS[writer]).encode(value)
         except TypeError:
             continue
         stored += 1
         for reader, codec in FORMATS.items():
             try:
-                assert in_new_dict(codec).decode(data) == value, reader
+                assert with_labels(codec).decode(data) == value, reader
             except (EncodingError, msgspec.DecodeError):
                 assert reader != writer
     assert stored
@@ -71,14 +72,16 @@ def test_no_codec_misreads_another(writer):
 
 @pytest.mark.parametrize("value", [(1, 2), Decimal("9.90"), {1}, [{"a": (1,)}]])
 def test_another_messagepack_codec_does_not_misread_built_in_types(value):
-    """Both codecs encode the sample alike, but only the built-in one knows these types."""
+    """A plain MessagePack codec raises an error for a value whose type only the built-in codec knows, although both
+    codecs encode simple values alike."""
     with pytest.raises(EncodingError, match="written with the built-in codec"):
-        in_new_dict(FORMATS["msgpack"]).decode(DEFAULT_CODEC.encode(value))
+        with_labels(FORMATS["msgpack"]).decode(DEFAULT_CODEC.encode(value))
 
 
 def test_a_codec_may_change_the_type_of_its_own_values():
-    """Its bytes are those of the built-in codec, so the value has no label."""
-    codec = in_new_dict(Codec(msgspec.msgpack.encode, msgspec.msgpack.Decoder(int | tuple).decode))
+    """A custom codec may decode its own list as a tuple, even though its bytes are those of the built-in codec and
+    therefore have no label."""
+    codec = with_labels(Codec(msgspec.msgpack.encode, msgspec.msgpack.Decoder(int | tuple).decode))
     assert codec.decode(codec.encode([1, 2])) == (1, 2)
 
 
@@ -103,12 +106,13 @@ def test_a_codec_may_change_the_type_of_its_own_values():
     ],
 )
 def test_a_codec_may_change_if_it_still_reads_the_format(before, after):
-    """What counts is the format, not the class."""
-    assert in_new_dict(after).decode(in_new_dict(before).encode([1, "a"])) == [1, "a"]
+    """A program may replace its codec with any other that reads the same format, and still read the old values."""
+    assert with_labels(after).decode(with_labels(before).encode([1, "a"])) == [1, "a"]
 
 
 def test_only_an_unused_dict_becomes_fully_labelled():
-    """A session that is older than the level may still deliver a value without a label. Snapshots keep the fact."""
+    """Raising the feature level marks a dict as fully labelled only if no session is open, because an older session may
+    still deliver a value without a label. The mark survives a snapshot."""
     for machine, expected in ((StateMachine(DEFAULT_CODEC), True), (state_machine.opened(), False)):
         state_machine.apply_next(machine, cmd.encode(cmd.RaiseLevel(LABEL_LEVEL)))
         machine.take_changes()
@@ -116,8 +120,8 @@ def test_only_an_unused_dict_becomes_fully_labelled():
 
 
 def test_reopening_with_another_codec(tmp_path, open_dict):
-    """The error names the key and the cause, and the value stays. The right codec still reads it, also from a
-    backup."""
+    """If a dict is reopened with another codec, using an old value raises a `DecodingError` that names the key and the
+    cause, and leaves the value alone. The right codec still reads the value, also after a backup is restored."""
     with open_dict() as d:
         d["built-in"] = 50
     with open_dict(codec=JSON) as d:
@@ -129,6 +133,7 @@ def test_reopening_with_another_codec(tmp_path, open_dict):
             with pytest.raises(DecodingError, match=r"'json'.*custom codec") as caught:
                 read("json")
             assert caught.value.data == b"7"
+        # The built-in codec would misread the JSON text b"7" as the number 55.
         for write in (d.increment, lambda key: d.compare_and_set(key, 55, 0)):
             with pytest.raises(DecodingError, match=r"'json'.*custom codec"):
                 write("json")
@@ -142,7 +147,7 @@ def test_reopening_with_another_codec(tmp_path, open_dict):
 
 
 def test_the_label_does_not_count_towards_the_limit(open_dict):
-    """A value that had the maximum size before there were labels still fits."""
+    """A value of exactly `max_value_bytes` fits, although the codec's label is stored with it."""
     with open_dict(codec=FORMATS["bytes"], options=Options(max_value_bytes=100)) as d:
         d["k"] = bytes(100)
         with pytest.raises(EncodingError, match="a value of 101 bytes"):
@@ -150,7 +155,8 @@ def test_the_label_does_not_count_towards_the_limit(open_dict):
 
 
 def test_members_with_different_codecs(tmp_path):
-    """In a new cluster, even the first write is protected. A member's codec has no say in another's comparison."""
+    """In a new cluster whose members use different codecs, one member gets a `DecodingError` even for the other's first
+    write. `compare_and_set` works regardless of the other member's codec."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0) as plain, open_member(tmp_path, addresses, 1, codec=JSON) as custom:
         plain.set("n", 50, timeout=60)
@@ -160,13 +166,14 @@ def test_members_with_different_codecs(tmp_path):
 
 
 def test_a_node_without_the_codec_serves_errors(tmp_path):
-    """If `replidict serve` runs the node for programs with a codec, the command, exports and HTTP report an error. The
-    programs, in turn, don't misread what the command writes."""
+    """If `replidict serve` runs the node without the programs' custom codec, `get`, `export` and HTTP report an error
+    for the programs' values. The programs, in turn, don't misread what the command writes."""
     (address,) = free_addresses(1)
     with served(tmp_path, address=address) as node, ReplicatedDict.attach(tmp_path, codec=JSON) as d:
         d["n"] = 7
         for arguments in (["get", "n"], ["export"]):
             done = run(address, *arguments)
+            # The built-in codec would misread the JSON text b"7" as the number 55.
             assert done.exit_code and "custom codec" in done.stderr and not done.stdout.count("55")
         with client_of(node) as client:
             answer = client.get("/kv/n")
@@ -178,8 +185,8 @@ def test_a_node_without_the_codec_serves_errors(tmp_path):
 
 @pytest.mark.slow
 def test_the_command_uses_the_codec_of_a_shared_dict(tmp_path):
-    """The node process has its programs convert values: also a program that never uses its dict, and also after the
-    node process was restarted."""
+    """With `share=True` and a custom codec, the command reads and writes values through the codec of a connected
+    program. That works even if the program never uses its dict, and after the node process has been killed."""
     (address,) = free_addresses(1)
     threads = set(threading.enumerate())
     with opened(tmp_path, address=address, codec=JSON, timeout=60.0) as d:
@@ -191,8 +198,8 @@ def test_the_command_uses_the_codec_of_a_shared_dict(tmp_path):
         kill_node(tmp_path)
         d["n"] = 7
         assert out(address, "get", "n") == "7\n"
-        with opened(tmp_path) as without:
-            without["built-in"] = 50
+        with opened(tmp_path) as without_codec:
+            without_codec["built-in"] = 50
         assert "written with the built-in codec" in run(address, "get", "built-in").stderr
     assert is_free(tmp_path)
     wait_until(lambda: set(threading.enumerate()) <= threads, "the codec's thread has exited")

@@ -89,15 +89,15 @@ def test_errors_name_the_key(d: Dict) -> None:
     """Every method that needs the value raises a `DecodingError` with its key, and changes nothing."""
     revision = d.revision
     for name, read in READS.items():
-        with pytest.raises(DecodingError, match=r"value of key 'k' can't be .*of the codec.*Nothing was ch") as told:
+        with pytest.raises(DecodingError, match=r"value of key 'k' can't be .*of the codec.*Nothing was ch") as raised:
             pytest.fail(f"{name} gave {read(d)}")
-        assert isinstance(told.value, EncodingError)
-        assert (told.value.key, told.value.data) == ("k", encode("odd"))
+        assert isinstance(raised.value, EncodingError)
+        assert (raised.value.key, raised.value.data) == ("k", encode("odd"))
         assert d.revision == revision and list(d) == ["first", "k", "last"], name
 
 
 def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -> None:
-    """A `MemoryError` in the codec is raised as it is."""
+    """A `MemoryError` in the codec reaches the caller unchanged, and is not reported as a `DecodingError`."""
     codec.error = MemoryError()
     for read in (lambda: d["k"], lambda: d.get("k"), d.snapshot):
         with pytest.raises(MemoryError):
@@ -105,14 +105,15 @@ def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -
 
 
 def test_the_rest_can_be_read(d: Dict) -> None:
-    """The keys, `in`, `len` and the other values still work, and `repr` raises nothing."""
+    """If one value can't be decoded, iteration, `in`, `len` and the other values still work, and `repr` raises
+    nothing."""
     assert (d["first"], d["last"]) == (1, 3) and list(d) == ["first", "k", "last"] and len(d) == 3 and "k" in d
     for shown in map(repr, [d.items(), d.values(), *[d] * copy_of(d).copies("")]):
         assert "can't be decoded" in shown and "3" in shown
 
 
 def test_it_can_be_removed_and_replaced_unread(d: Dict) -> None:
-    """`del`, `delete`, assignment and `clear` don't decode the value."""
+    """A value that can't be decoded can still be deleted, overwritten or cleared."""
     del d["k"]
     assert d == {"first": 1, "last": 3}
     d["k"] = "odd"
@@ -149,7 +150,8 @@ def test_setdefault_stores_nothing_that_it_cannot_give_back(d: Dict) -> None:
 
 @pytest.mark.parametrize("pop", [lambda d: d.pop("k"), lambda d: d.popitem()], ids=["pop", "popitem"])
 def test_what_was_decoded_is_what_is_removed(empty: Dict, codec: Picky, pop: Callable[[Dict], object]) -> None:
-    """If the value changes after it was decoded, it is not removed before the new one has been decoded, too."""
+    """If the value changes after `pop` or `popitem` has decoded it, the call decodes the new value before removing it.
+    A new value that can't be decoded stays in the dict."""
     empty["k"] = 1
     codec.before = lambda: empty.set("k", "odd")
     with pytest.raises(DecodingError):
@@ -162,7 +164,7 @@ def test_what_was_decoded_is_what_is_removed(empty: Dict, codec: Picky, pop: Cal
 
 
 def test_popitem_removes_what_is_last_by_then(empty: Dict, codec: Picky) -> None:
-    """If keys are added or removed meanwhile, `popitem` removes the item that is last now."""
+    """If a key is added or removed while `popitem` decodes a value, `popitem` removes the item that is last by then."""
     empty.update({"a": 1, "b": 2})
     codec.before = lambda: empty.set("c", 3)
     assert empty.popitem() == ("c", 3)
@@ -172,7 +174,7 @@ def test_popitem_removes_what_is_last_by_then(empty: Dict, codec: Picky) -> None
 
 
 def test_a_key_that_comes_and_goes(empty: Dict, codec: Picky) -> None:
-    """If the key is deleted meanwhile, `pop` raises `KeyError` or returns the default."""
+    """If the key is deleted while `pop` decodes its value, `pop` raises `KeyError` or returns the default."""
     empty["k"] = 1
     codec.before = lambda: empty.delete("k")
     with pytest.raises(KeyError):
@@ -212,7 +214,8 @@ def test_without_time_zone_data(tmp_path: Path, no_time_zones: Callable[[], None
 
 
 def test_over_http(d: Dict) -> None:
-    """HTTP reports it as an error of this node, not of the request. DELETE removes the value without decoding it."""
+    """Over HTTP, a value that can't be decoded gives status 500, because the request is not at fault. Other keys can be
+    read, and DELETE removes the value without decoding it."""
     with client_of(d) as client:
         assert "'k'" in assert_problem(client.get("/kv/k"), "undecodable", 500)
         assert client.get("/kv/first").text == "1"
@@ -225,21 +228,21 @@ def test_in_the_command(tmp_path: Path, codec: Picky, no_time_zones: Callable[[]
     """`replidict get` names the key, whether it is the node or the command that can't decode the value."""
     address = free_addresses(1)[0]
 
-    def told(key: str) -> str:
+    def error_of_get(key: str) -> str:
         done = CliRunner(env={"REPLIDICT_NODE": address}).invoke(main, ["get", key])
         assert done.exit_code == 1 and done.stdout == ""
         return done.stderr
 
     with ReplicatedDict[Any, Any](tmp_path / "1", address=address, codec=codec, options=QUICK) as d:
         d.set("k", "odd", timeout=30)
-        assert "the value of key 'k' can't be decoded" in told("k")
+        assert "the value of key 'k' can't be decoded" in error_of_get("k")
         d["object"] = [1]
         codec.decode = lambda data: object()  # type: ignore[method-assign]
-        assert "the value of key 'object' can't be decoded" in told("object")
+        assert "the value of key 'object' can't be decoded" in error_of_get("object")
     with ReplicatedDict[Any, Any](tmp_path / "2", address=address, options=QUICK) as d:
         d.set("t", dt.datetime(2024, 1, 1, tzinfo=zoneinfo.ZoneInfo("Asia/Kathmandu")), timeout=30)
         no_time_zones()
-        assert "the value of key 't' can't be decoded" in told("t")
+        assert "the value of key 't' can't be decoded" in error_of_get("t")
 
 
 def test_a_key_that_the_command_cannot_decode(capsys: pytest.CaptureFixture[str]) -> None:

@@ -167,12 +167,12 @@ def assert_same(d: Dict, model: dict[Any, Any]) -> None:
 def test_like_dict(tmp_path: Path) -> None:
     """After any calls, results, exceptions and content are those of `dict`, also after reopening
     (guarantees: Atomic, Type-preserving, Identical everywhere)."""
-    opened = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
+    current_dict = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
 
     @settings(max_examples=120)
     @given(st.lists(_calls, max_size=25))
     def check(calls: list[tuple[Any, ...]]) -> None:
-        d = opened[0]
+        d = current_dict[0]
         d.clear()
         model = Model()
         for call in calls:
@@ -181,20 +181,20 @@ def test_like_dict(tmp_path: Path) -> None:
         revision = d.revision
         d.close()
         d = ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)
-        opened[0] = d
+        current_dict[0] = d
         assert d.revision == revision
         assert_same(d, model)
 
     try:
         check()
     finally:
-        opened[0].close()
+        current_dict[0].close()
 
 
 def test_or_with_what_is_no_mapping(d: Dict) -> None:
     """`|` needs a mapping on both sides, as with `dict`."""
-    wrongs: list[Any] = [[("b", 2)], 5, None]
-    for wrong in wrongs:
+    non_mappings: list[Any] = [[("b", 2)], 5, None]
+    for wrong in non_mappings:
         with pytest.raises(TypeError):
             d | wrong
         with pytest.raises(TypeError):
@@ -236,7 +236,7 @@ def test_update_warns_of_an_option_that_is_a_key(d: Dict, name: str) -> None:
     named: Any = {name: 60}
     calls: list[Callable[[], object]] = [
         lambda: d.update({"a": 1}, **named),
-        lambda: asyncio.run(_updated(d, named)),
+        lambda: asyncio.run(_update_with_asyncio(d, named)),
         lambda: d.transact(lambda t: t.update({"a": 1}, **named)),
     ]
     for call in calls:
@@ -248,7 +248,7 @@ def test_update_warns_of_an_option_that_is_a_key(d: Dict, name: str) -> None:
     d.update({name: 5})  # no warning: this is clearly a key
 
 
-async def _updated(d: Dict, named: Any) -> None:
+async def _update_with_asyncio(d: Dict, named: Any) -> None:
     await d.aio.update({"a": 1}, **named)
 
 
@@ -294,16 +294,20 @@ def test_an_unknown_option_is_refused(d: Dict) -> None:
     for call in calls:
         with pytest.raises(TypeError, match=r"unexpected keyword argument 'expire'"):
             call()
+
+    # The errors name the public classes.
     with pytest.raises(TypeError, match=r"^ReplicatedDict\.set\(\)"):
         d.set("a", 1, *extra)
     with pytest.raises(TypeError, match=r"^AsyncDict\.delete\(\)"):
         asyncio.run(d.aio.delete("a", **wrong))
     assert d == {}
+    # The parameter that catches unknown options is hidden from the signature.
     assert "unknown" not in inspect.signature(d.set).parameters
 
 
 def test_delete_many(d: Dict) -> None:
-    """`delete_many` removes all keys in one revision, and returns how many of them existed."""
+    """`delete_many` removes all keys in one revision, and returns how many of them existed. Invalid arguments remove
+    nothing. The method also works in a transaction."""
     d.update({"a": 1, "b": 2, 3: 3, "d": 4})
     assert d.delete_many(["a", "a", 3, 3.0, "missing", object()]) == 2
     assert (d.revision, d.snapshot()) == (2, {"b": 2, "d": 4})
@@ -321,8 +325,8 @@ def test_delete_many(d: Dict) -> None:
 
 
 def test_delete_many_refuses_pairs(d: Dict) -> None:
-    """The pairs that `scan` and `items` return are refused, instead of being ignored as absent keys. One of them may be
-    out of date."""
+    """`delete_many` refuses the (key, value) pairs that `scan` and `items` return, instead of ignoring them as absent
+    keys. It does so even if one of the values has changed since."""
     d.update({"p/1": 1, "p/2": "two"})
     outdated = d.scan("p/")
     d["p/1"] = 2
@@ -341,7 +345,8 @@ def test_delete_many_refuses_pairs(d: Dict) -> None:
 
 
 def test_delete_many_removes_keys_that_look_like_pairs(d: Dict) -> None:
-    """A tuple is removed if it is a key, even if it is a pair of the dict, too. Other absent tuples are ignored."""
+    """`delete_many` removes a tuple that is a key, even if the tuple also equals a (key, value) pair of the dict.
+    Absent tuples that are not such pairs are ignored."""
     for delete in (d.delete_many, lambda keys: d.transact(lambda t: t.delete_many(keys))):
         d.update({"a": 1, ("a", 1): 0})
         assert delete([("a", 2), ("a", object()), ("b", 1), ("a", 1, 2)]) == 0
@@ -365,7 +370,8 @@ def test_delete_many_counts_what_it_removes(d: Dict) -> None:
 
 
 def test_large_results_are_not_kept(d: Dict) -> None:
-    """Nodes delete the large results of `pop` and `setdefault`, even if no other write follows."""
+    """The large result of a `pop` or `setdefault` is soon dropped from the session table, even if no other write
+    follows."""
     sessions = copy_of(d).machine.sessions
     large = b"v" * 70_000
     assert d.setdefault("a", large) == d.pop("a") == large
@@ -373,7 +379,7 @@ def test_large_results_are_not_kept(d: Dict) -> None:
 
 
 def test_large_results_are_not_kept_after_closing(tmp_path: Path) -> None:
-    """The result of `pop` is also deleted if the dict is closed immediately afterwards."""
+    """The large result of a `pop` is dropped from the session table even if the dict is closed right after the call."""
     large = b"v" * 70_000
     with ReplicatedDict[str, bytes](tmp_path / "d", options=QUICK) as d:
         d["a"] = large
@@ -383,10 +389,11 @@ def test_large_results_are_not_kept_after_closing(tmp_path: Path) -> None:
 
 
 def test_many_keys_go_in_order(tmp_path: Path) -> None:
-    """A write above `max_command_bytes` becomes several commands, in order. Others are one command
-    (guarantee: Atomic)."""
+    """A write of many keys that exceeds `max_command_bytes` is split into several commands, which are applied in order.
+    A smaller write is one command (guarantee: Atomic)."""
     options = Options(durability="process", max_command_bytes=1000)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d:
+        # Ten of these entries fit into a command, and each command makes one revision.
         d.update((number, b"v" * 97) for number in range(9))
         assert d.revision == 1
         d.update((number, b"v" * 97) for number in range(100, 125))
@@ -395,9 +402,13 @@ def test_many_keys_go_in_order(tmp_path: Path) -> None:
         assert list(d) == [*range(9), *range(100, 125)]
         assert revisions == sorted(revisions)
         assert [revisions.count(each) for each in (1, 2, 3, 4)] == [9, 10, 10, 5]
+
+        # A single value may exceed the limit.
         d["large"] = b"v" * 5000
         d.update({"larger": b"v" * 6000, "small": 1})
         assert (len(d["large"]), len(d["larger"]), d["small"]) == (5000, 6000, 1)
+
+        # `set_many` and `delete_many` are split, too.
         d.clear()
         before = d.revision
         assert d.set_many(dict.fromkeys(range(25), b"v" * 67), ttl=1000) == d.revision == before + 3
@@ -409,10 +420,10 @@ def test_many_keys_go_in_order(tmp_path: Path) -> None:
 def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
     """A running node can't be pickled or deep-copied. Its locks, leases, watches and so on can't be copied in any way.
     The error says what to do instead."""
-    ways: list[Callable[[Any], object]] = [copy.deepcopy, pickle.dumps, copy.copy]
-    for way in ways[:2]:
+    copiers: list[Callable[[Any], object]] = [copy.deepcopy, pickle.dumps, copy.copy]
+    for copier in copiers[:2]:
         with pytest.raises(TypeError, match=r"running node.*snapshot\(\)"):
-            way({"d": d})
+            copier({"d": d})
 
     async def coroutines() -> list[Any]:
         async with d.aio.watch() as watch, d.aio.lease() as lease:
@@ -420,11 +431,11 @@ def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
 
     with d.lock("l") as held, d.lease() as lease, d.watch() as watch, d.transaction() as t:
         leadership = d.run_as_leader("x", lambda held: held.lost.wait())
-        given = [d.lock("l"), d.semaphore("s", 2), held, lease, watch, t, leadership, d.aio]
-        for each in [*given, *asyncio.run(coroutines())]:
-            for way in ways:
+        objects = [d.lock("l"), d.semaphore("s", 2), held, lease, watch, t, leadership, d.aio]
+        for each in [*objects, *asyncio.run(coroutines())]:
+            for copier in copiers:
                 with pytest.raises(TypeError, match=f"this {type(each).__name__} belongs to .*: .*"):
-                    way(each)
+                    copier(each)
         leadership.stop()
 
 
@@ -461,13 +472,14 @@ def test_operators_have_docstrings() -> None:
 
 
 def test_not_hashable(d: Dict) -> None:
-    """Like `dict`, it has no hash, because it is compared by its content."""
+    """Like a `dict`, a `ReplicatedDict` has no hash, because it is compared by its content."""
     with pytest.raises(TypeError, match="unhashable"):
         hash(d)
 
 
 def test_views_show_what_is_there_now(d: Dict) -> None:
-    """A view shows later changes, as with `dict`. What isn't a pair is not in `items()`, and raises nothing."""
+    """The views `keys()`, `values()` and `items()` show later changes, as with `dict`. Testing whether a non-pair is in
+    `items()` returns false and raises nothing."""
     keys = d.keys()
     values = d.values()
     items = d.items()
@@ -509,10 +521,10 @@ def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> 
 def test_reads_return_fresh_copies(d: Dict) -> None:
     """Changing a value after it was read or written doesn't change the dict (guarantee: Type-preserving)."""
     value = {"list": [1], "set": {1}, "dict": {"a": [2]}}
-    kept = {"list": [1], "set": {1}, "dict": {"a": [2]}}
+    original = {"list": [1], "set": {1}, "dict": {"a": [2]}}
     d["v"] = value
 
-    def spoil(each: Any) -> None:
+    def mutate(each: Any) -> None:
         each["list"].append(9)
         each["set"].clear()
         each["dict"]["a"].append(9)
@@ -523,12 +535,12 @@ def test_reads_return_fresh_copies(d: Dict) -> None:
         value, d["v"], d.get("v"), d.snapshot()["v"], d.copy()["v"], next(iter(d.values())), next(iter(d.items()))[1],
         d.setdefault("v", None), found.value, d.get("v", linearizable=True), (d | {})["v"], copy.copy(d)["v"],
     ):  # fmt: skip
-        spoil(read)
-        assert exact(d["v"]) == exact(kept)
-    spoil(d.pop("v", None))
-    fresh = d.setdefault("w", kept)
-    spoil(fresh)
-    assert exact(d["w"]) == exact(kept)
+        mutate(read)
+        assert exact(d["v"]) == exact(original)
+    mutate(d.pop("v", None))
+    fresh = d.setdefault("w", original)
+    mutate(fresh)
+    assert exact(d["w"]) == exact(original)
 
 
 def test_what_cannot_be_kept_is_refused(d: Dict) -> None:
@@ -565,7 +577,7 @@ def test_set_returns_the_revision(d: Dict) -> None:
 
 
 def test_replace_with_what_is_no_revision(d: Dict) -> None:
-    """A value that can't be a revision raises a `ValueError` that names the argument."""
+    """`replace` raises a `ValueError` that names the argument if `revision=` can't be a revision."""
     wrongs: list[Any] = [True, -1, 1.0, "1", None, 2**63]
     for revision in wrongs:
         with pytest.raises(ValueError, match="revision="):
@@ -573,7 +585,8 @@ def test_replace_with_what_is_no_revision(d: Dict) -> None:
 
 
 def test_wrong_times(d: Dict) -> None:
-    """In every call, an impossible time raises a `ValueError` that names the argument, and nothing is written."""
+    """An invalid `timeout=` or `max_staleness=` raises a `ValueError` that names the argument, and nothing is
+    written."""
     calls: list[Callable[[Any], object]] = [
         lambda t: d.set("a", 1, timeout=t), lambda t: d.add("a", 1, timeout=t), lambda t: d.pop("a", timeout=t),
         lambda t: d.popitem(timeout=t), lambda t: d.setdefault("a", timeout=t), lambda t: d.clear(timeout=t),
@@ -616,7 +629,8 @@ def test_too_large(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("others", [{}, {1: "a number"}])
 def test_update_names_the_key(d: Dict, others: dict[Any, Any]) -> None:
-    """If one of many values can't be kept, the error names its key, also in a transaction, and nothing is changed."""
+    """If one value of an `update` can't be encoded or is too large, the error names its key, and nothing is changed.
+    The same is true in a transaction."""
     for value in ([print], print, "x" * (5 << 20)):
         entries = {**others, "good": 1, "bad": value, "last": 2}
         with pytest.raises(EncodingError, match=r"^'bad': "):
@@ -627,7 +641,7 @@ def test_update_names_the_key(d: Dict, others: dict[Any, Any]) -> None:
 
 
 def test_operators_read_one_moment(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Operators read the other dict at one moment, not key by key as `dict(d)` does."""
+    """`|`, `|=` and `!=` read a replicated dict as one snapshot, not key by key as `dict(d)` does."""
     with ReplicatedDict[Any, Any](tmp_path / "other") as other:
         d["a"] = 1
         other["b"] = 2
@@ -655,16 +669,19 @@ def test_a_large_update_in_part(error: ReplidictError, message: str) -> None:
     """If only some commands of a large update were applied, the error says how many entries are certainly stored. If
     none were, the error is unchanged (guarantee: Exactly once)."""
     operations = operations_of(Options(max_command_bytes=6))
+    # The first command fails.
     steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
     with pytest.raises(type(error)) as raised:
         steps.throw(error)
     assert raised.value is error
+
+    # The first command is applied, and the second fails.
     steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
     steps.send(1)
-    kept = not isinstance(error, NotCommitted) or isinstance(error, DiskFull)
-    with pytest.raises(type(error) if kept else OutcomeUnknown, match=message):
+    keeps_its_type = not isinstance(error, NotCommitted) or isinstance(error, DiskFull)
+    with pytest.raises(type(error) if keeps_its_type else OutcomeUnknown, match=message):
         steps.throw(error)
 
 
@@ -698,16 +715,17 @@ def test_pop_has_one_timeout() -> None:
     for call in ("pop", "popitem"):
         operations = operations_of(QUICK, lambda: now[0], machine=machine, is_readable=True)
         steps = operations.pop("a", 5.0) if call == "pop" else operations.popitem(5.0)
+        # Each step yields a write and its timeout. The first write fails after three of the five seconds.
         assert next(steps)[1] == 5.0
         now[0] += 3
         assert steps.send(False)[1] == 2.0
 
 
 def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
-    """With the program's own codec, a write doesn't wait until the node's copy can be read, which would block an event
-    loop. It waits for an answer, with its timeout."""
-    own: Any = SimpleNamespace(encode=DEFAULT_CODEC.encode, decode=lambda data: DEFAULT_CODEC.decode(data))
-    operations = operations_of(QUICK, codec=own, is_readable=False)
+    """With a custom codec, a write such as `pop` doesn't block until the node's local copy is readable, which would
+    stall an event loop. It sends a command at once, with the caller's timeout."""
+    custom_codec: Any = SimpleNamespace(encode=DEFAULT_CODEC.encode, decode=lambda data: DEFAULT_CODEC.decode(data))
+    operations = operations_of(QUICK, codec=custom_codec, is_readable=False)
     calls: list[Any] = [
         operations.pop("a", 5.0),
         operations.popitem(5.0),
@@ -737,6 +755,7 @@ def test_the_time_of_an_update_begins_when_it_is_encoded() -> None:
         yield "b", 2
 
     steps = operations_of(Options(max_command_bytes=1), lambda: now[0]).update(slow(), {}, 5.0)
+    # Each step yields a write and its timeout. Both writes get the full five seconds.
     assert (next(steps)[1], steps.send(1)[1]) == (5.0, 5.0)
 
 
@@ -764,7 +783,7 @@ def test_iteration_sees_one_moment(d: Dict) -> None:
 
 
 def test_a_codec_that_gives_no_bytes_is_refused(tmp_path: Path) -> None:
-    """The result of the program's codec is checked first, so that it can't harm other writes in its batch."""
+    """If a custom codec returns something other than bytes, the write raises `EncodingError` and stores nothing."""
     text: Any = SimpleNamespace(encode=str, decode=bytes)
     with ReplicatedDict[Any, Any](tmp_path / "d", codec=text, options=QUICK) as d:
         with pytest.raises(EncodingError, match="must return bytes"):

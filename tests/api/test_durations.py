@@ -23,6 +23,7 @@ def d(dict_of_module):
 
 
 def test_a_timedelta_is_accepted_for_seconds(tmp_path):
+    """Options and methods that take a number of seconds also take a `timedelta`, with the same checks of its range."""
     options = Options(heartbeat=timedelta(milliseconds=50), durability="process")
     assert options == Options(heartbeat=0.05, durability="process")
     with ReplicatedDict(tmp_path / "d", timeout=MINUTE, options=options) as d:
@@ -71,6 +72,7 @@ def test_the_testing_helpers_accept_a_timedelta():
 
 
 def test_no_public_method_is_annotated_to_take_only_a_float():
+    """Every public parameter that takes seconds is annotated to accept a `timedelta`, not only a `float`."""
     classes = {each for module in (replidict, aio, testing) for each in vars(module).values() if inspect.isclass(each)}
     narrow = [
         f"{kind.__name__}.{name}({argument})"
@@ -83,6 +85,8 @@ def test_no_public_method_is_annotated_to_take_only_a_float():
 
 
 def test_type_checkers_see_that_each_duration_of_the_options_may_be_a_timedelta():
+    """The `__init__` that `Options` declares for type checkers has the same fields as the class, with `Seconds` in
+    place of each `float`."""
     nodes = list(ast.walk(ast.parse(Path(replidict.options.__file__).read_text())))
     [kind] = [node for node in nodes if isinstance(node, ast.ClassDef)]
     fields = {node.target.id: ast.unparse(node.annotation) for node in kind.body if isinstance(node, ast.AnnAssign)}
@@ -101,12 +105,15 @@ WRITES = {
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_keep_ttl_keeps_the_deadline_or_the_lease(d, write):
+    """A write with `keep_ttl=True` changes the value, but leaves the key's ttl or lease as it is."""
     d.set("k", 1, ttl=600)
     assert write(d, keep_ttl=True) and d["k"] == 2 and 0 < d.ttl("k") <= 601
     with d.lease(600) as lease:
         d.set("k", 1, lease=lease)
         assert asyncio.run(write(AsCoroutines(d), keep_ttl=True)) and d["k"] == 2
     assert "k" not in d
+
+    # A fence is still checked, `ttl=` is refused, and a permanent key stays permanent.
     d["k"] = 1
     with d.lock("l") as held:
         pass
@@ -129,6 +136,7 @@ class AsCoroutines:
 
 
 def test_keep_ttl_leaves_the_conditions_alone(d):
+    """With `keep_ttl=True`, a conditional write whose condition is false still changes nothing."""
     revision = d.set("k", 1, keep_ttl=True)
     assert not d.compare_and_set("k", 5, 2, keep_ttl=True) and not d.compare_and_set("absent", 1, 2, keep_ttl=True)
     assert not d.replace("k", 2, revision=revision + 1, keep_ttl=True)
@@ -136,6 +144,7 @@ def test_keep_ttl_leaves_the_conditions_alone(d):
 
 
 def test_keep_ttl_in_a_transaction_follows_its_own_writes(d):
+    """In a transaction, `keep_ttl=True` keeps the ttl that the key has after the transaction's own earlier writes."""
     d.set_many({"kept": 1, "removed": 1, "replaced": 1}, ttl=600)
     with d.transaction() as t:
         del t["removed"]

@@ -28,7 +28,8 @@ class Point:
 
 
 def test_a_change_is_stored(any_dict):
-    """That holds for keys that are copied and keys that are not, in sub-dicts and in views with a type."""
+    """A change to the value inside an `edit` block is stored. That works with and without a local copy of the key, in
+    sub-dicts, and in views with a type."""
     d = any_dict
     for prefix in ("a/", "b/"):
         with d.edit(prefix + "7", default={"items": []}) as plain:
@@ -43,7 +44,7 @@ def test_a_change_is_stored(any_dict):
 
 @in_a_loop
 async def test_tasks_take_turns(any_dict, monkeypatch):
-    """The event loop is never blocked."""
+    """When several tasks edit one key at the same time, no change is lost, and the event loop is never blocked."""
     never_blocks_a_loop(any_dict, monkeypatch)
 
     async def add(number):
@@ -56,7 +57,7 @@ async def test_tasks_take_turns(any_dict, monkeypatch):
 
 
 def test_the_key_keeps_its_ttl_and_its_lease(d):
-    """An assignment would remove them."""
+    """`edit` keeps a key's ttl and its lease, unlike an assignment. The leased key still disappears with its lease."""
     d.set("session", [], ttl=3600)
     with d.lease(60) as lease:
         d.set("worker", [], lease=lease)
@@ -67,7 +68,8 @@ def test_the_key_keeps_its_ttl_and_its_lease(d):
 
 
 def test_nothing_is_stored_without_a_change_or_after_an_error(d):
-    """The default itself never changes, and the turn is free again."""
+    """`edit` writes nothing if the block changes nothing, raises an error, or leaves a value that can't be encoded. The
+    caller's default is not modified, and the key's lock is released."""
     default = []
     d["list"] = [1]
     before = d.revision
@@ -85,7 +87,7 @@ def test_nothing_is_stored_without_a_change_or_after_an_error(d):
 
 @in_a_loop
 async def test_a_cancelled_edit_stores_nothing(d):
-    """The next one gets its turn."""
+    """If a task is cancelled inside an `edit` block, its change is discarded, and the key can be edited again."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as limit, d.aio.edit("list", []) as items:
             items.append(1)
@@ -96,21 +98,22 @@ async def test_a_cancelled_edit_stores_nothing(d):
 
 
 def test_an_absent_key_needs_a_default(d):
-    """As with `d[key]`."""
+    """Without a default, `edit` raises `KeyError` for a missing key, as `d[key]` does."""
     with pytest.raises(KeyError, match="absent"), d.edit("absent"):
         pytest.fail("the block has run")
 
 
 @pytest.mark.parametrize("value", [1, "text", None, (1, (2,)), frozenset(), Point(1)])
 def test_a_value_that_cannot_change_is_refused(d, value):
-    """`n += 1` in the block would be lost."""
+    """`edit` raises a `TypeError` for an immutable value, because a change such as `n += 1` in the block would be
+    lost."""
     view = d.sub("points/", type=Point) if isinstance(value, Point) else d
     with pytest.raises(TypeError, match=r"'key'.*increment.*transact"), view.edit("key", value):
         pytest.fail("the block has run")
 
 
 def test_a_part_of_a_tuple_can_change(d):
-    """`LostChangeWarning` advises `edit` for it."""
+    """`edit` accepts a tuple that contains a list, and stores a change to the list."""
     with d.edit("pair", ("ann", [])) as (_, roles):
         roles.append("admin")
     assert d["pair"] == ("ann", ["admin"])
@@ -119,7 +122,8 @@ def test_a_part_of_a_tuple_can_change(d):
 @pytest.mark.parametrize("key", ["list", "absent"])
 @pytest.mark.parametrize("write", [lambda d, key: d.set(key, [0]), lambda d, key: d.transact(replace, key)])
 def test_another_kind_of_write_is_not_overwritten(d, key, write):
-    """A `transact` in the block doesn't wait for the block's own turn, which would take half of its timeout."""
+    """If `set` or `transact` writes the key during an `edit` block, the edit raises `TransactionConflict`, and the
+    other write stays. The `transact` must not wait for the lock that the block holds."""
     d["list"] = []
     with pytest.raises(TransactionConflict, match=key) as conflict, d.edit(key, []) as items:
         items.append(1)
@@ -133,7 +137,7 @@ def replace(t, key):
 
 
 def test_losing_the_turn_is_no_error(d):
-    """The revision decides."""
+    """If the lock of an `edit` is broken, the change is still stored, provided that nobody else has written the key."""
     with d.edit("list", []) as items:
         [lock] = d.locks()
         assert d.break_lock(lock.name, token=lock.token)
@@ -142,7 +146,8 @@ def test_losing_the_turn_is_no_error(d):
 
 
 def test_the_wait_for_a_turn_ends(d):
-    """The error says how to wait longer."""
+    """If another thread is editing the key for too long, `edit` raises a `LockTimeout` that says how to wait longer.
+    The other thread's change is stored."""
 
     def edit():
         with pytest.raises(LockTimeout, match=r"'list'.*edit\(timeout="), d.edit("list", [], timeout=2.5):
@@ -156,7 +161,8 @@ def test_the_wait_for_a_turn_ends(d):
 
 @in_a_loop
 async def test_a_nested_edit_is_refused(d):
-    """A task that the block has only started may edit."""
+    """`edit` raises an error inside another edit or a transaction. A separate task that was started in the block may
+    edit, however."""
     refused = partial(pytest.raises, ReplidictError, match="inside another edit or a transaction")
 
     async def add(key):
@@ -181,7 +187,8 @@ async def test_a_nested_edit_is_refused(d):
 
 
 def test_six_writers_on_three_nodes_lose_nothing_when_the_leader_is_killed():
-    """Each block runs once. The leader is one of five nodes, and has no writer that would die with it."""
+    """Six threads on three followers edit one list while the leader of five nodes is killed. Each block runs exactly
+    once, and each change is stored."""
     runs = Counter()
     halfway = threading.Event()
 

@@ -60,13 +60,13 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
         yield nodes
 
 
-def gone_after(d: Dict, key: str, begun: float) -> float:
+def seconds_until_gone(d: Dict, key: str, begun: float) -> float:
     """Wait until this node no longer has the key. Returns how many seconds that was after `begun`."""
     wait_until(lambda: key not in d, f"{key} is gone")
     return time.monotonic() - begun
 
 
-def skip(leader: Dict, seconds: int) -> None:
+def advance_clock(leader: Dict, seconds: int) -> None:
     """Move the cluster's clock forward."""
     node = node_of(leader)
     node.call_and_wait(lambda: node.cluster_clock.skip_to(node.cluster_clock.now() + 1000 * seconds))
@@ -82,24 +82,24 @@ def ticks(d: Dict) -> list[int]:
 
 def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
     """Whichever method sets a ttl, on whichever node, the key exists until then, and on no node afterwards."""
-    one, two, three = nodes
-    revisions = {key: one.set(key, 1) for key in ("set", "replace", "compare_and_set", "submit", "expire")}
+    first_node, second_node, third_node = nodes
+    revisions = {key: first_node.set(key, 1) for key in ("set", "replace", "compare_and_set", "submit", "expire")}
     begun = time.monotonic()
-    one.set("set", 2, ttl=0.4)
-    assert two.add("add", 2, ttl=0.4)
-    assert three.replace("replace", 2, revision=revisions["replace"], ttl=0.4)
-    assert one.compare_and_set("compare_and_set", 1, 2, ttl=0.4)
-    three.submit("submit", 2, ttl=0.4).result()
-    assert two.expire("expire", 0.4)
-    found = two.versioned("expire")
+    first_node.set("set", 2, ttl=0.4)
+    assert second_node.add("add", 2, ttl=0.4)
+    assert third_node.replace("replace", 2, revision=revisions["replace"], ttl=0.4)
+    assert first_node.compare_and_set("compare_and_set", 1, 2, ttl=0.4)
+    third_node.submit("submit", 2, ttl=0.4).result()
+    assert second_node.expire("expire", 0.4)
+    found = second_node.versioned("expire")
     assert found is None or (found.revision == revisions["expire"] and (found.ttl or 0) <= 0.42)
     for node in nodes:
         node.barrier()  # otherwise, a node that doesn't have the key yet would seem to have lost it
         for key in ("add", *revisions):
-            assert gone_after(node, key, begun) >= 0.4
+            assert seconds_until_gone(node, key, begun) >= 0.4
     with pytest.raises(KeyError):
-        one.ttl("expire")
-    assert not one.expire("expire", 1)
+        first_node.ttl("expire")
+    assert not first_node.expire("expire", 1)
 
 
 def test_what_makes_a_key_permanent(d: Dict) -> None:
@@ -143,13 +143,13 @@ def test_a_versioned_value_has_its_ttl(d: Dict) -> None:
     found = d.versioned("session", linearizable=True)
     assert found is not None and tuple(found) == ("alice", revision) and 800 < (found.ttl or 0) <= 900.1
     assert repr(found) == f"Versioned(value='alice', revision={revision}, ttl={found.ttl})"
-    again = pickle.loads(pickle.dumps(found))  # noqa: S301 -- it is our own
-    assert (again, again.ttl) == (found, found.ttl)
+    unpickled = pickle.loads(pickle.dumps(found))  # noqa: S301 -- it is our own
+    assert (unpickled, unpickled.ttl) == (found, found.ttl)
     in_a_task = asyncio.run(d.aio.versioned("session"))
     assert in_a_task is not None and 800 < (in_a_task.ttl or 0) <= 900.1
     d["session"] = "bob"
-    lasting = d.versioned("session")
-    assert lasting is not None and lasting.ttl is None and repr(lasting).endswith(f"revision={revision + 1})")
+    permanent = d.versioned("session")
+    assert permanent is not None and permanent.ttl is None and repr(permanent).endswith(f"revision={revision + 1})")
 
 
 @pytest.mark.needs_copy("it is about reads from memory", part_will_do=True)
@@ -177,8 +177,8 @@ def test_value_and_ttl_are_of_one_moment(d: Dict) -> None:
 
 @pytest.mark.parametrize("ttl", [0, -1, float("inf"), float("nan"), True, "1"])
 def test_what_is_no_ttl(d: Dict, ttl: Any) -> None:
-    """A ttl that isn't a positive finite number raises a `ValueError` and changes nothing, even if the body of a
-    transaction continues after it. So does a wrong lease or lock."""
+    """A ttl that isn't a positive finite number raises a `ValueError` and changes nothing, even if a transaction
+    catches the error and commits. So does passing such a value as `lease=` or `fence=`."""
 
     def refused(argument: str, call: Callable[[], object]) -> None:
         with pytest.raises(ValueError, match=argument):
@@ -203,8 +203,8 @@ def test_what_is_no_ttl(d: Dict, ttl: Any) -> None:
 
 
 def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
-    """A leader that has lost its followers can't remove keys. Still, neither its readers nor those of an attached
-    process see a key that has expired. The followers don't know that it has, and still show it."""
+    """A leader that is cut off from its followers can't remove an expired key, but hides it from its own readers and
+    from attached processes. The followers still show the key. Once they are reconnected, it is removed everywhere."""
     with cluster(tmp_path, options=QUICK) as nodes:
         leader = leader_of(nodes)
         others = [node for node in nodes if node is not leader]
@@ -218,7 +218,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
             with pytest.raises(TransactionConflict), leader.transaction() as t:
                 assert t["k"] == 1
                 _cut(leader, others)
-                skip(leader, 601)
+                advance_clock(leader, 601)
                 for d in (leader, attached):
                     wait_until(lambda d=d: "k" not in d, "it is hidden")  # type: ignore[misc]
                     assert (d.get("k"), d.versioned("k"), len(d), list(d)) == (None, None, 2, ["a", "z"])
@@ -232,6 +232,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
 
 
 def _cut(d: Dict, others: list[Dict]) -> None:
+    """Cut the network between the node of `d` and these other nodes. An empty list heals it."""
     addresses = [node_of(other).engine.address for other in others]
     node_of(d).call(lambda: wire_of(d).cut(addresses)).result()
 
@@ -252,15 +253,15 @@ def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> No
 def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None:
     """A linearizable read returns no expired key, even while the node's thread is busy and can't remove the key."""
 
-    def stands_still_in_time() -> bool:
-        held_up.close()
+    def pause_node_before_expiry() -> bool:
+        pause.close()
         d.set("brief", 1, ttl=0.1)
         found = d.get("brief", linearizable=True)
-        held_up.enter_context(standing_still(d))
+        pause.enter_context(standing_still(d))
         return found == 1 and "brief" in d
 
-    with ExitStack() as held_up:
-        wait_until(stands_still_in_time, "the node stands still before the key has expired")
+    with ExitStack() as pause:
+        wait_until(pause_node_before_expiry, "the node stands still before the key has expired")
         wait_until(lambda: d.ttl("brief") == 0, "its time is over")
         with pytest.raises(ReadTimeout):
             d.get("brief", linearizable=True, timeout=0.05)
@@ -269,7 +270,7 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
 
 @pytest.mark.needs_copy("only the node knows what the read waits for")
 def test_a_read_that_times_out_behind_a_backlog_says_so(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error names the keys that are still being removed, and doesn't blame the other members."""
+    """If a linearizable read times out because thousands of expired keys are still being removed, the error says so."""
     monkeypatch.setattr("replidict.fsm.coordination.CoordinationState.needs_tick", False)
     d.set_many(dict.fromkeys(range(5000), 1), ttl=0.01)
     wait_until(lambda: d.status().expired > 0, "the first piece is removed")
@@ -297,28 +298,34 @@ def test_a_read_asks_again_if_its_leader_is_lost() -> None:
     released: list[str] = []
     reads.submit(Read(lambda: released.append("first")))
     reads.step()
+    # The leader answers with read index 9, which this node has not applied yet.
     asked.pop()(9)
     reads.step()
     assert not asked
+
+    # A new term begins, so the read asks again, and gets index 8.
     state.term = 2
     reads.step()
     asked.pop()(8)
     reads.release()
     assert released == []
+
+    # Readers now see the effect of entry 8, although it has not been applied.
     reads.ahead = True
     reads.release()
     assert released == ["first"]
 
 
 def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
-    """Expired keys are hidden before they are removed, but the revision and the locks don't change until then. So
-    `barrier` and `confirm` wait for the removal. Otherwise a revision from another node could seem to be unknown."""
+    """Expired keys are hidden before a `Tick` entry removes them, but the revision and the locks don't change until
+    then. So a `get` may return early, while `barrier` and `confirm` wait until the entry is applied."""
     reads, state, asked = reads_of_a_follower()
     released: list[str] = []
     confirm(reads, lambda: state.last_applied < 8, lambda: released.append("a wrong alarm"))
     reads.submit(Read(lambda: released.append("barrier"), applied=True))
     reads.submit(Read(lambda: released.append("get")))
     reads.step()
+    # The read index is entry 8, whose effect readers see before it is applied.
     asked.pop()(8)
     reads.ahead = True
     reads.release()
@@ -330,7 +337,8 @@ def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
 
 
 def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
-    """If nothing expires, the log contains no `Tick`, and no entries except the program's writes."""
+    """While no key has a ttl, the log contains only the program's writes, and no `Tick` entries. After the only key
+    with a ttl has expired, the ticks stop again."""
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         d["first"] = 0
         before = d.status().commit_index
@@ -339,7 +347,7 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         assert d.status().commit_index == before + 20
         assert ticks(d) == []
         d.set("k", 1, ttl=0.1)
-        gone_after(d, "k", 0)
+        seconds_until_gone(d, "k", 0)
         count = len(ticks(d))
         assert count == 2  # one before the write, and one that removes the key
         for number in range(20):
@@ -349,7 +357,8 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
 
 
 def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While all machines are down, time stands still for ttls. Keys and locks then have as much left as before."""
+    """If all machines are rebooted, the downtime doesn't count towards ttls. The key expires later as usual, and the
+    lock that was held before can be acquired with a higher token."""
     monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
@@ -357,16 +366,16 @@ def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         lock = d.lock("x", ttl=900)
         assert lock.acquire()
         token = d.locks()[0].token
-    down = time.monotonic()
+    stopped_at = time.monotonic()
     time.sleep(1.2)
-    up = time.monotonic()
+    restarted_at = time.monotonic()
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         left = d.ttl("k") or 0
-        uptime = time.monotonic() - begun - (up - down)
+        uptime = time.monotonic() - begun - (restarted_at - stopped_at)
         assert 899.9 - uptime <= left <= 900.1
         with d.lock("x") as held:
             assert held.token > token
-        skip(d, 901)
+        advance_clock(d, 901)
         wait_until(lambda: "k" not in d, "it has expired")
 
 
@@ -420,7 +429,7 @@ def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
 
 
 def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
-    """A renewal is sent before all writes that are waiting."""
+    """The renewal of a lease is answered before a write that was queued earlier."""
     node = copy_of(nodes[1])
     renewed = list[bool]()
 
@@ -467,18 +476,18 @@ def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
 
 def test_closing_the_dict_gives_leases_back(tmp_path: Path) -> None:
     """`close` ends the leases of this process at once, whatever their ttl is. Their holders see them as lost."""
-    with cluster(tmp_path, 3) as (one, two, _):
-        lease = one.lease(600)
-        one.set("service", 1, lease=lease)
-        with pytest.raises(LeaseLost, match="closed"), one.lock("x", ttl=600) as held:
-            one.close()
+    with cluster(tmp_path, 3) as (closing_node, other_node, _):
+        lease = closing_node.lease(600)
+        closing_node.set("service", 1, lease=lease)
+        with pytest.raises(LeaseLost, match="closed"), closing_node.lock("x", ttl=600) as held:
+            closing_node.close()
             assert lease.lost.is_set() and held.lost.is_set()
-        two.barrier()
-        assert "service" not in two and two.locks() == () and two.status().leases == 0
+        other_node.barrier()
+        assert "service" not in other_node and other_node.locks() == () and other_node.status().leases == 0
         with pytest.raises(LeaseLost, match="closed"):
             lease.check()
         with pytest.raises(ClosedError):
-            one.lease()
+            closing_node.lease()
 
 
 def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
@@ -503,12 +512,12 @@ def test_after_a_fork_leases_are_the_parents(d: Dict) -> None:
     """A forked child holds none of its parent's leases and locks: `check` raises there, and the parent keeps them."""
     with d.lease() as lease, d.lock("x") as held:
 
-        def look() -> object:
+        def check_in_child() -> object:
             for each in (lease, held):
                 with pytest.raises(LeaseLost, match="forked"):
                     each.check()
             return lease.lost.is_set(), held.lost.is_set()
 
-        assert in_child(look) == "(True, True)"
+        assert in_child(check_in_child) == "(True, True)"
         lease.check()
         held.check()

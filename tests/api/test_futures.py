@@ -27,9 +27,9 @@ def alone(any_dict: Dict) -> Dict:
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
     """Writes get revisions in the order in which one thread submits them, and are readable once their futures are
     resolved. They can't be cancelled, because they may already have been sent."""
-    under_way = [alone.submit(number % 10, number) for number in range(3_000)]
-    assert under_way[-1].cancel() is False
-    assert [future.result(TIMEOUT) for future in under_way] == list(range(1, 3_001))
+    futures = [alone.submit(number % 10, number) for number in range(3_000)]
+    assert futures[-1].cancel() is False
+    assert [future.result(TIMEOUT) for future in futures] == list(range(1, 3_001))
     assert alone == {number % 10: number for number in range(2_990, 3_000)}
     alone["after"] = 1
     assert alone.submit("after", 2).result(TIMEOUT) == 3_002
@@ -40,15 +40,15 @@ def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
 def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
     """`close` waits for submitted writes, even if the program never looks at their futures."""
     opened = ReplicatedDict[int, int](tmp_path / "n", timeout=TIMEOUT, share=share)
-    under_way = [opened.submit(number, number) for number in range(2_000)]
+    futures = [opened.submit(number, number) for number in range(2_000)]
     opened.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("replidict")]
-    assert {future.exception(TIMEOUT) for future in under_way} == {None}
+    assert {future.exception(TIMEOUT) for future in futures} == {None}
     with pytest.raises(ClosedError):
         opened.submit(1, 1)
-    with ReplicatedDict[int, int](tmp_path / "n", timeout=TIMEOUT) as again:
-        assert again.get(1999, linearizable=True) == 1999
-        assert len(again) == 2_000
+    with ReplicatedDict[int, int](tmp_path / "n", timeout=TIMEOUT) as reopened:
+        assert reopened.get(1999, linearizable=True) == 1999
+        assert len(reopened) == 2_000
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
@@ -82,6 +82,7 @@ def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share
             time.sleep(0.5)
             d["a"] = 1
             other["a"] = 1
+            # This thread starts yet another, which writes later still.
             threading.Timer(0.5, lambda: d.set("b", other.set("b", 2))).start()
 
         executor = ThreadPoolExecutor(1)
@@ -113,21 +114,21 @@ def test_a_callback_may_write_and_wait(alone: Dict) -> None:
 
     with standing_still(alone):
         alone.submit("a", 1).add_done_callback(write)
-        behind = alone.submit("b", 2)
+        later_future = alone.submit("b", 2)
     assert holding.wait(TIMEOUT)
     assert written == [3]
     assert alone.set("meanwhile", 3) == 4
-    assert not behind.done()
+    assert not later_future.done()
     release.set()
-    assert behind.result(TIMEOUT) == 2
+    assert later_future.result(TIMEOUT) == 2
 
 
 def test_system_exit_in_a_callback_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
     """`SystemExit` in a callback is logged, and later futures are still resolved."""
     with standing_still(alone):
         alone.submit("a", 1).add_done_callback(lambda _: sys.exit())
-        behind = alone.submit("b", 2)
-    assert behind.result(TIMEOUT) == 2
+        later_future = alone.submit("b", 2)
+    assert later_future.result(TIMEOUT) == 2
     wait_until(lambda: "a callback of a future failed" in caplog.text, "it is logged")
 
 
@@ -161,8 +162,8 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
 
     copy_of(alone).call(fail)
     assert begun.wait(TIMEOUT)
-    under_way = [alone.submit(number, number) for number in range(5)]
+    futures = [alone.submit(number, number) for number in range(5)]
     go_on.set()
-    failures = [future.exception(TIMEOUT) for future in under_way]
+    failures = [future.exception(TIMEOUT) for future in futures]
     assert {type(failure) for failure in failures} == {StorageError}
     assert len({id(failure) for failure in failures}) == 5

@@ -13,7 +13,8 @@ class Point:
 
 
 def test_it_returns_the_keys_that_exist(any_dict):
-    """The result has the caller's keys in the caller's order. Equal keys, prefixes and types work as for `get`."""
+    """`get_many` returns the keys that exist, in the caller's order and as the caller spelled them. Equal keys,
+    prefixes and types work as for `get`. A single string is refused."""
     d = any_dict
     d.update({"points/a": {"x": 1}, "none": None, 1: "one", (1, "b"): "pair"})
     found = d.get_many(iter([(1.0, "b"), "missing", 1.0, object(), "none", "none"]), linearizable=True)
@@ -25,7 +26,7 @@ def test_it_returns_the_keys_that_exist(any_dict):
 
 
 def test_the_values_are_from_one_revision(d, monkeypatch):
-    """Both keys are rewritten after each lookup."""
+    """`get_many` returns values from one revision, even if both keys are rewritten after each lookup."""
     keys = ["a", (1, "b")]
     find = StateMachine.find
     d.update(dict.fromkeys(keys, 0))

@@ -30,7 +30,8 @@ from tests.support.clusters import QUICK
 )
 @pytest.mark.parametrize("where", ["dict", "aio", "transaction"])
 def test_a_prefix_without_its_separator(d, prefixes, warned, where):
-    """The sub-dict works as it always has."""
+    """`sub` warns, at the caller's line, if a prefix has no separator at its end and seems to include the keys of
+    another ID or sub-dict. Other prefixes get no warning."""
     with d.transaction() as t:
         parent = {"dict": d, "aio": d.aio, "transaction": t}[where]
         for prefix in prefixes[:-1]:
@@ -44,20 +45,23 @@ def test_a_prefix_without_its_separator(d, prefixes, warned, where):
 
 
 def test_the_advice_to_add_a_separator_mentions_the_existing_keys(d):
-    """The new prefix would hide them. It is under the old one, so clearing that would delete the moved keys, too."""
+    """The warning about a missing separator says to move the existing keys one by one. The new prefix would hide them,
+    and clearing the old prefix would delete the moved keys, too."""
     with pytest.warns(UserWarning, match="write 'user_sessions/', and move its existing keys there one by one"):
         d.sub("user_sessions")
 
 
 def test_the_id_may_be_in_a_further_sub(d):
-    """A loop gets one warning."""
+    """The warning about a missing separator also applies to `sub("cart/").sub(id)`. A loop over IDs gets it only
+    once."""
     with pytest.warns(UserWarning, match="'cart/0'") as caught:
         [d.sub("cart/").sub(str(user)) for user in range(3)]
     assert len(caught) == 1
 
 
 def test_resizing_a_quota_without_evict(any_dict):
-    """It still turns eviction off, after a warning."""
+    """`set_quota` without `evict=` turns the eviction of an existing quota off, but warns first. If the warning is
+    raised as an error, the quota stays as it was."""
     d = any_dict
     d.set_quota("cache/more/", "1MB", evict=True)
     d.set_quota("cache/", "1MB")
@@ -68,11 +72,13 @@ def test_resizing_a_quota_without_evict(any_dict):
     with pytest.warns(UserWarning, match="evict=True"):
         d.sub("cache/").set_quota("", "2MB")
     assert not d.quotas()[0].evict
+    # An explicit `evict=False` gives no warning.
     d.set_quota("cache/more/", "2MB", evict=False)
 
 
 def test_a_directory_is_opened_again(tmp_path):
-    """The error says who has it."""
+    """Opening a directory that is in use raises an error with advice, which depends on whether this process or another
+    one has it open."""
     with ReplicatedDict(tmp_path, options=QUICK):
         with pytest.raises(InUseError, match=r"this process.*notebook.*close\(\).*share=True"):
             ReplicatedDict(tmp_path)
@@ -83,7 +89,8 @@ def test_a_directory_is_opened_again(tmp_path):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="no folder can have this name")
 def test_memory_is_not_special(tmp_path, monkeypatch):
-    """A released program may have its data in that folder."""
+    """The path ":memory:" gives a warning, but is an ordinary directory, because existing programs may have data there.
+    "./:memory:" gives no warning."""
     monkeypatch.chdir(tmp_path)
     with pytest.warns(UserWarning, match="always on disk"), ReplicatedDict(":memory:", options=QUICK):
         assert Path(":memory:").is_dir()
@@ -105,7 +112,7 @@ def class_of(module, name, *bases):
     ],
 )
 def test_values_of_numpy_and_pandas(d, kind, advice):
-    """The error doesn't advise `type=`, which fails for them."""
+    """The error for a NumPy or pandas value says how to convert it. It doesn't advise `type=`, which fails for them."""
     with pytest.raises(EncodingError, match=advice) as refused:
         d["k"] = {"weights": [kind()]}
     assert "type=" not in str(refused.value)
@@ -114,7 +121,8 @@ def test_values_of_numpy_and_pandas(d, kind, advice):
 
 
 def test_the_keys_of_cachetools(d):
-    """With keyword arguments, they contain a class. The errors show a `key=` that works."""
+    """The keys that cachetools makes for keyword arguments contain a class, so they can't be stored. The error shows a
+    `key=` function that works."""
     key = 1, class_of("cachetools.keys", "_HashedTuple", tuple), ("b", 2)
     for cache in (d, d.sub("cache/")):
         with pytest.raises(EncodingError, match="key=lambda"):
@@ -122,14 +130,14 @@ def test_the_keys_of_cachetools(d):
 
 
 def test_the_writeback_of_shelve(tmp_path):
-    """The error shows `edit`, and nothing is created."""
+    """Passing `writeback=True`, as for `shelve`, raises an error that recommends `edit`. No directory is created."""
     with pytest.raises(TypeError, match=r"with d\.edit\(key\) as value"):
         ReplicatedDict(tmp_path / "d", writeback=True)
     assert not list(tmp_path.iterdir())
 
 
 def test_a_shelf(d):
-    """It works on the whole dict, and says why it doesn't on a sub-dict."""
+    """`shelve.Shelf` works on a whole dict. On a sub-dict, it raises errors that say why it doesn't."""
     shelf = shelve.Shelf(d.sub("shelf/"))
     with pytest.raises(EncodingError, match=r"shelve\.Shelf.*whole dict"):
         shelf["a"] = 1

@@ -157,8 +157,8 @@ IN_THE_NODES_THREAD = {
 
 @pytest.mark.parametrize(("kind", "finalizers"), for_each_kind(IN_THE_NODES_THREAD))
 def test_a_finalizer_at_any_line_of_the_nodes_thread(tmp_path: Path, kind: str, finalizers: list[str]) -> None:
-    """A finalizer can run between any two lines of the node's thread that deal with leases and locks. If it acquires a
-    lock there, that is refused. Releasing a lock or revoking a lease doesn't wait. Nothing hangs."""
+    """A finalizer may run in the node's thread, between any two lines that deal with leases and locks, and nothing
+    hangs. Acquiring a lock there is refused, and releasing a lock or revoking a lease doesn't wait."""
     program = """
 import sys, threading, replidict
 seen, locks, leases, errors = set(), [], [], []
@@ -254,10 +254,13 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
 def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path, kind: str) -> None:
     """In the node's own thread, calls that would wait for a node are refused at once and change nothing. The node goes
     on."""
-    with in_an_outage(tmp_path, kind, timeout=1) as d, ReplicatedDict[Any, Any](tmp_path / "e") as e:
+    with in_an_outage(tmp_path, kind, timeout=1) as d, ReplicatedDict[Any, Any](tmp_path / "e") as other_dict:
         for name, (call, expected) in WAITING.items():
-            for stepped in (d, e):  # also in the thread of another node, because the first may be waiting for that one
-                error = in_the_nodes_thread(stepped, partial(call, d))
+            for thread_owner in (
+                d,
+                other_dict,
+            ):  # also in the thread of another node, because the first may be waiting for that one
+                error = in_the_nodes_thread(thread_owner, partial(call, d))
                 assert isinstance(error, expected) and "thread of a node" in str(error), name
         set_timeout(d, TIMEOUT)  # some kinds ask their node for the keys
         assert dict(d) == {"a": 1, "b": [2]} and not Path("never-made").exists()
@@ -346,34 +349,35 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
     closed."""
     handled: list[str] = []
 
-    def leave(record: logging.LogRecord) -> None:
+    def record_and_exit(record: logging.LogRecord) -> None:
         handled.append(record.getMessage())
         raise SystemExit
 
-    own = logging_thread.Logger("replidict.test")
+    logger = logging_thread.Logger("replidict.test")
     # Opening logs in the caller's thread, so the handler is added afterwards.
-    with ReplicatedDict[str, int](tmp_path) as d, handled_by(leave), d:
+    with ReplicatedDict[str, int](tmp_path) as d, handled_by(record_and_exit), d:
         for text in ("one", "two"):
-            copy_of(d).call(partial(own.error, text)).result(TIMEOUT)
+            copy_of(d).call(partial(logger.error, text)).result(TIMEOUT)
         wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
 
 
 def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a handler blocks for so long that records are dropped, the log says how many, even if the dict is closed."""
+    """If a logging handler blocks for so long that records are dropped, the log says how many, even if the dict has
+    been closed in the meantime."""
     monkeypatch.setattr(logging_thread, "LINES_MAX", 3)
-    let_go = threading.Event()
+    unblock = threading.Event()
     handled = list[str]()
 
     def hang(record: logging.LogRecord) -> None:
-        assert let_go.wait(TIMEOUT)
+        assert unblock.wait(TIMEOUT)
         handled.append(record.getMessage())
 
-    own = logging_thread.Logger("replidict.test")
+    logger = logging_thread.Logger("replidict.test")
     with ReplicatedDict[str, int](tmp_path) as d, handled_by(hang):
         with d:
             for number in range(10):
-                copy_of(d).call(partial(own.error, str(number))).result(TIMEOUT)
-        let_go.set()
+                copy_of(d).call(partial(logger.error, str(number))).result(TIMEOUT)
+        unblock.set()
         wait_until(lambda: "dropped" in "".join(handled), "it is said")
     assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
 
@@ -395,43 +399,43 @@ def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
 def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a job ends its thread, for instance with SystemExit, another thread runs the remaining jobs."""
     monkeypatch.setattr(threading, "excepthook", lambda failed: None)
-    let_go = threading.Event()
-    leaving = []
+    may_exit = threading.Event()
+    exiting_threads = []
 
-    def leave() -> None:
-        leaving.append(threading.current_thread())
-        assert let_go.wait(TIMEOUT)
+    def exit_thread() -> None:
+        exiting_threads.append(threading.current_thread())
+        assert may_exit.wait(TIMEOUT)
         raise SystemExit
 
     workers = Workers("replidict test", 1)
-    assert workers.put("first", leave)
-    waiting = workers.submit(int, "7")
-    let_go.set()
-    assert waiting.result(10) == 7 and workers.submit(int, "8").result(10) == 8
+    assert workers.put("first", exit_thread)
+    next_job = workers.submit(int, "7")
+    may_exit.set()
+    assert next_job.result(10) == 7 and workers.submit(int, "8").result(10) == 8
     workers.close()
     workers.join()
-    leaving[0].join()  # its successor may have finished before it has called the hook
+    exiting_threads[0].join()  # its successor may have finished before it has called the hook
 
 
 def test_a_node_does_not_wait_for_a_logging_handler(any_dict: Dict) -> None:
-    """While a handler blocks, the node goes on. Its records are handled later, with the original time and thread. So a
-    handler can store log records in the dict."""
+    """While a logging handler blocks, the node keeps working. The node's records are handled later, with their original
+    time and thread, so a handler can even store them in the dict."""
     d = any_dict
-    let_go = threading.Event()
+    unblock = threading.Event()
     kept: dict[str, logging.LogRecord] = {}
 
     def keep(record: logging.LogRecord) -> None:
-        assert let_go.wait(TIMEOUT)
+        assert unblock.wait(TIMEOUT)
         d["log", record.getMessage()] = record.levelname
         kept[record.getMessage()] = record
 
     with handled_by(keep):
-        own = logging_thread.Logger("replidict.local_copy.dict_copy")
+        logger = logging_thread.Logger("replidict.local_copy.dict_copy")
         before = time.time()
-        copy_of(d).call(lambda: own.info("a line of %s", "the node")).result(TIMEOUT)
+        copy_of(d).call(lambda: logger.info("a line of %s", "the node")).result(TIMEOUT)
         d["k"] = 1
         after = time.time()
-        let_go.set()
+        unblock.set()
         logging.getLogger("replidict").warning("a line of the program")
         wait_until(lambda: "a line of the node" in kept, "it is written")
     assert d["log", "a line of the node"] == "INFO" and d["log", "a line of the program"] == "WARNING"
@@ -524,18 +528,20 @@ def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """A dict that was opened with a relative path still works after the program has changed its working directory. That
     includes sending snapshots and making backups."""
     monkeypatch.chdir(tmp_path)
-    mine, other = free_addresses(2)
-    with ReplicatedDict[Any, Any]("data", address=mine, options=Options(log_retain=10)) as d:
+    address, other_address = free_addresses(2)
+    with ReplicatedDict[Any, Any]("data", address=address, options=Options(log_retain=10)) as d:
         d.update(dict.fromkeys(range(2000), "x" * 100))
         for number in range(400):
             d[number] = number
         (tmp_path / "elsewhere").mkdir()
         monkeypatch.chdir(tmp_path / "elsewhere")
-        made = d.backup("backup")
-        assert made.path == tmp_path / "elsewhere" / "backup" and made.path.exists()
-        with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=TIMEOUT) as e:
-            wait_until(lambda: len(e) == 2000, "it has the snapshot")
-            e["x"] = 1
+        backup = d.backup("backup")
+        assert backup.path == tmp_path / "elsewhere" / "backup" and backup.path.exists()
+        with ReplicatedDict[Any, Any](
+            tmp_path / "b", address=other_address, join=address, timeout=TIMEOUT
+        ) as new_member:
+            wait_until(lambda: len(new_member) == 2000, "it has the snapshot")
+            new_member["x"] = 1
         assert str(tmp_path / "data") in repr(d)
     assert sorted(each.name for each in (tmp_path / "elsewhere").iterdir()) == ["backup"]
 
@@ -561,4 +567,5 @@ def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.Mon
         for call in calls:
             with pytest.raises(ReplidictError):
                 call(d)
+        # A member can still list the members without a majority.
         assert kind != "own" or d.members()

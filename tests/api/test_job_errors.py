@@ -22,7 +22,8 @@ def d(dict_of_module, request):
 
 
 def test_backoff_says_when_a_job_is_retried(d):
-    """The default would delay the third attempt by a second, and the fourth by two."""
+    """`backoff=` is called with the number of attempts after each failure, and sets the delay before the retry. Here it
+    returns no delay until the fourth attempt, whereas the default would delay the third."""
     asked = []
     jobs = d.queue("q/", backoff=lambda attempts: asked.append(attempts) or timedelta(hours=attempts // 4))
     jobs.put("x")
@@ -34,7 +35,8 @@ def test_backoff_says_when_a_job_is_retried(d):
 
 @in_a_loop
 async def test_backoff_applies_to_coroutines_but_not_after_the_last_attempt(d):
-    """A list of delays needs no entry for the last attempt."""
+    """An asyncio queue calls `backoff=` after a failed attempt, but not after the last one, when the job fails for
+    good."""
     asked = []
     for attempts in (2, 1):
         jobs = d.aio.queue("q/", max_attempts=attempts, backoff=lambda attempts: asked.append(attempts) or 3600)
@@ -46,7 +48,8 @@ async def test_backoff_applies_to_coroutines_but_not_after_the_last_attempt(d):
 
 
 def test_a_broken_backoff_is_logged_and_the_default_is_used(d, caplog):
-    """The block's own error is raised and stored, and the job can be taken again."""
+    """If `backoff=` raises an error or returns an invalid delay, that is logged and the default delay is used. The
+    error of the job's own block is still raised, and stored with the job."""
     results = [-1, float("nan"), float("inf"), 2**5000, None, "1", timedelta.max]
     for number, backoff in enumerate([lambda _: 2.0**5000, *(lambda _, each=each: each for each in results)]):
         jobs = d.queue(f"{number}/", backoff=backoff)
@@ -58,7 +61,8 @@ def test_a_broken_backoff_is_logged_and_the_default_is_used(d, caplog):
 
 
 def test_an_interrupted_backoff_strands_no_job(d):
-    """The program still refers to the `Job`."""
+    """If `backoff=` raises `SystemExit`, the job returns to the queue, even though the program still refers to the
+    `Job`."""
     jobs = d.queue("q/", backoff=sys.exit)
     jobs.put("x")
     with pytest.raises(SystemExit), jobs.get() as job:
@@ -67,7 +71,7 @@ def test_an_interrupted_backoff_strands_no_job(d):
 
 
 def test_backoff_must_be_a_plain_function(d):
-    """A number or a coroutine function is refused at once, not at the first error."""
+    """`queue` refuses a number or a coroutine function as `backoff=` at once, not when the first job fails."""
 
     async def later(attempts):
         return 1
@@ -77,12 +81,13 @@ def test_backoff_must_be_a_plain_function(d):
             d.queue("q/", backoff=wrong)
 
 
-def errors(d):
+def states_and_errors(d):
     return [(job.state, job.error) for job in d.queue("q/").scan()]
 
 
 def test_a_job_that_is_given_back_shows_the_exception(d):
-    """It may be handled during the call, or raised after it. One from before the job was taken is not a cause."""
+    """A job that is given back records the exception that was being handled during `give_back`, or was raised after it.
+    An exception from before the job was taken, or from an earlier attempt, is not recorded."""
     jobs = d.queue("q/", max_attempts=2)
     for _ in range(4):
         jobs.put("x")
@@ -101,7 +106,7 @@ def test_a_job_that_is_given_back_shows_the_exception(d):
     with suppress(OSError), jobs.get():
         raise OSError("of an earlier attempt")
     jobs.get().give_back()
-    assert errors(d) == [
+    assert states_and_errors(d) == [
         ("delayed", "OSError: handled"),
         ("delayed", "OSError: later"),
         ("delayed", None),
@@ -111,7 +116,8 @@ def test_a_job_that_is_given_back_shows_the_exception(d):
 
 @in_a_loop
 async def test_a_coroutine_s_job_shows_the_exception(d):
-    """It may come from a task group, or be handled or raised around `give_back`."""
+    """With asyncio, a job records the exception that made it fail: one from a task group, one that was being handled
+    during `give_back`, or one that was raised after `give_back`."""
 
     async def send():
         raise OSError("full")
@@ -131,20 +137,26 @@ async def test_a_coroutine_s_job_shows_the_exception(d):
         async with jobs.get() as job:
             await job.give_back(delay=3600)
             await send()
-    assert [(state, error.partition(";")[0]) for state, error in errors(d)] == [("failed", "OSError: full")] * 3
+    assert [(state, error.partition(";")[0]) for state, error in states_and_errors(d)] == [
+        ("failed", "OSError: full")
+    ] * 3
 
 
 def test_a_job_shows_why_its_transaction_failed(d):
-    """The transaction's error is raised outside the job's block, or is caught within it."""
+    """If a job is marked as done in a transaction that doesn't commit, the job records the transaction's error. That
+    works whether the transaction's block is outside the job's block or inside it."""
     jobs = d.queue("q/", max_attempts=1)
-    jobs.put("x"), jobs.put("y")
+    jobs.put("x")
+    jobs.put("y")
     with pytest.raises(TransactionConflict), d.transaction() as t, jobs.get() as job:
-        t.get("k"), job.done(t), d.increment("k")
+        t.get("k")
+        job.done(t)
+        d.increment("k")
     with jobs.get() as job, suppress(OSError), d.transaction() as t:
         job.done(t)
         raise OSError("full")
     wait_until(lambda: jobs.counts().failed == 2, "both have failed")
-    first, second = (error.partition("did not commit: ")[2] for _, error in errors(d))
+    first, second = (error.partition("did not commit: ")[2] for _, error in states_and_errors(d))
     assert first.startswith("TransactionConflict: ") and second == "OSError: full"
 
 
@@ -174,7 +186,8 @@ async def until(condition):
 
 @in_a_loop
 async def test_a_job_reaches_the_waiting_worker_that_can_decode_it(d):
-    """That uses no attempt. A job that nobody can decode still fails, without going round and round."""
+    """A job is passed on from waiting workers whose `type=` can't decode it to one that can, without using up an
+    attempt. A job that no worker can decode fails, instead of being passed around for ever."""
     tasks, failed = await waiting_workers(d, [int, int, bool, str])
     jobs = d.queue("q/")
     await d.aio.queue("q/").put("text")

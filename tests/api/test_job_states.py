@@ -33,7 +33,8 @@ def d(dict_of_module, request):
 
 
 def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
-    """The job's new state shows as soon as its block has ended. A failed job is not counted, and frees its name."""
+    """A job that raises an error on each of its `max_attempts` is marked as failed. It then no longer counts in `len`,
+    its `unique=` name is free, and `retry` puts it back with its attempts reset."""
     jobs = d.queue("q/", max_attempts=2)
     assert [jobs.put("x", priority=3, unique="u") for _ in range(2)] == [1, 1]
     jobs.get().give_back(count=False)
@@ -45,13 +46,15 @@ def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
         jobs.get(block=False)
     assert len(jobs) == 0 and d.queues() == {"q/": JobCounts(waiting=0, delayed=0, running=0, failed=1)}
     assert jobs.put("y", unique="u", delay=3600) == 2
+    # Only the first call finds a failed job: job 2 is delayed, and job 3 doesn't exist.
     assert [jobs.retry(number) for number in (1, 1, 2, 3)] == [True, False, False, False]
     with jobs.get() as job:
         assert job.attempts == 1
 
 
 def test_any_error_can_be_stored(d):
-    """An error may be long, have lone surrogates, or not even have a text."""
+    """`Job.fail` stores any reason: a very long text is cut, a lone surrogate is escaped, and an exception whose `str`
+    fails is stored by its class name. A failed job can't be marked as done."""
 
     class Odd(Exception):
         def __str__(self):
@@ -68,7 +71,8 @@ def test_any_error_can_be_stored(d):
 
 
 def test_jobs_are_listed_by_state_and_in_pages(d):
-    """`scan` and `counts` agree, and every job can be cancelled."""
+    """`scan` lists the jobs of a state, also in pages, and agrees with `counts`. A job can be cancelled in any
+    state."""
     jobs = d.queue("q/")
     for number in range(1, 9):
         jobs.put(number, delay=3600 * (number == 5))
@@ -83,12 +87,14 @@ def test_jobs_are_listed_by_state_and_in_pages(d):
     assert jobs.scan(limit=0) == []
     assert [jobs.cancel(number) for number in range(10)] == [False, *[True] * 8, False]
     assert running.lost.wait(60) and jobs.counts() == (0, 0, 0, 0) and not d
+    # Cancelling in a queue that doesn't exist must not create the queue.
     assert not d.queue("mistyped/").cancel(1) and list(d.queues()) == ["q/"]
 
 
 @pytest.mark.parametrize("waits", [False, True])
 def test_a_slow_worker_loses_its_job(d, waits):
-    """The time limit applies although the process is alive, whether or not the worker had to wait for the job."""
+    """A worker loses a job that it holds beyond `time_limit`, although its process is alive. That applies whether or
+    not the worker had to wait for the job."""
     jobs = d.queue("q/", max_attempts=1, time_limit=1)
     with ThreadPoolExecutor(1) as pool:
         if not waits:
@@ -106,7 +112,8 @@ def test_a_slow_worker_loses_its_job(d, waits):
 
 
 def test_a_job_that_is_cancelled_before_its_commit_is_not_reported_as_done(d):
-    """The worker has called `done(t)`, but that is not why the job is gone."""
+    """If a job is cancelled between `job.done(t)` and the commit, the transaction raises `LeaseLost` and writes
+    nothing. A later `done` reports the cancellation."""
     jobs = d.queue("q/")
     jobs.put("x")
     job = jobs.get()
@@ -120,7 +127,8 @@ def test_a_job_that_is_cancelled_before_its_commit_is_not_reported_as_done(d):
 
 
 def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
-    """A body that fails adds nothing, and one that runs three times adds its entries once, after imported ones."""
+    """A transaction that raises an error adds no job and no stream entry. One that runs three times because of
+    conflicts adds each once, and numbers its job after an imported one."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
     runs = []
@@ -142,7 +150,8 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
 
 
 def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
-    """The command that creates the queue is not the write that `fail_next` means."""
+    """The first `put` in a transaction sends an extra command that creates the queue. `fail_next` skips that command,
+    and makes the transaction itself fail."""
     fail_next(d, OutcomeUnknown, applied=True)
     with pytest.raises(OutcomeUnknown), d.transaction() as t:
         d.queue("q/").put("x", t)
@@ -150,7 +159,7 @@ def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
 
 
 def test_a_job_that_no_worker_can_decode_fails(d):
-    """Its error says why."""
+    """If `get` can't decode a job on its last attempt, the job fails and records the `DecodingError`."""
     d.queue("q/").put("text")
     with pytest.raises(DecodingError, match=r"counts as an attempt.*cancel\(1\)$") as caught:
         d.queue("q/", type=int, max_attempts=1).get()
@@ -159,7 +168,8 @@ def test_a_job_that_no_worker_can_decode_fails(d):
 
 
 def test_forgetting_the_transaction_is_warned_of(d):
-    """The warning shows the right call, at the caller's line. Other threads, and later calls, get none."""
+    """Calling `put` or `append` inside a transaction's block without passing `t` gives a warning at the caller's line
+    that shows the right call. Calls in other threads, or after the block, get no warning."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as seen:
@@ -169,12 +179,14 @@ def test_forgetting_the_transaction_is_warned_of(d):
     assert [(each.filename, str(each.message).partition("write ")[2]) for each in seen] == [
         (__file__, f"{method}(value, t), without await") for method in ("put", "append")
     ]
+    # Passing a transaction that has ended is an error.
     with pytest.raises(ReplidictError, match="has ended"):
         jobs.put(4, t)
 
 
 def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
-    """Each command removes at most a piece. Other keys under the prefix stay, and numbers start at 1 again."""
+    """`destroy` removes all entries and bookkeeping of a queue or stream, at most `PER_ENTRY_MAX` keys per command.
+    Other keys under the prefix stay, and numbering starts at 1 again."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
     machine = copy_of(d).machine
@@ -198,12 +210,14 @@ def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
 
 
 def test_a_follower_notices_that_its_stream_was_destroyed(d):
-    """Otherwise it would skip the first entries of the next stream."""
+    """A stream's reader gets `HistoryLost` if the stream is destroyed. Otherwise it would skip the first entries of a
+    new stream with the same prefix."""
     audit = d.stream("s/")
     audit.append("old")
     with audit.follow() as entries:
         audit.destroy()
-        audit.append("first"), audit.append("second")
+        audit.append("first")
+        audit.append("second")
         with pytest.raises(HistoryLost, match="was destroyed"):
             entries.next(60)
 
@@ -222,14 +236,15 @@ def test_a_follower_notices_that_its_stream_was_destroyed(d):
     ],
 )
 def test_wrong_arguments_are_named(d, wrong):
-    """The error says what the argument must be."""
+    """An invalid argument of a queue raises a `ValueError` that says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):
         wrong(d)
 
 
 @in_a_loop
 async def test_coroutines_have_the_same(d):
-    """`get` can run in a task, and calls with a transaction are not awaited."""
+    """With asyncio, jobs can be put in transactions, failed, retried, given back and cancelled, and queues and streams
+    can be destroyed. `get` can run in a task, and calls that take a transaction are not awaited."""
     jobs = d.aio.queue("q/", max_attempts=1)
     audit = d.aio.stream("s/")
     cancelled = asyncio.create_task(jobs.get())
@@ -246,12 +261,13 @@ async def test_coroutines_have_the_same(d):
     await (await jobs.get()).give_back(count=False)
     await (await jobs.get()).fail("no")
     assert d.queue("q/").counts().failed == 1 and await jobs.cancel(1)
-    await jobs.destroy(), await audit.destroy()
+    await jobs.destroy()
+    await audit.destroy()
     assert not d and not (d if copy_of(d).prefixes is not None else d.aio).queues()
 
 
 def test_a_dropped_job_says_so(d):
-    """Its worker did not give it back on purpose."""
+    """If a `Job` is garbage-collected without being finished, the job's error says so."""
     jobs = d.queue("q/", max_attempts=1)
     jobs.put("x")
     jobs.get()
@@ -261,7 +277,8 @@ def test_a_dropped_job_says_so(d):
 
 @in_a_loop
 async def test_a_forgotten_await_removes_no_job(d):
-    """The end of the block does what the call would have done. A forgotten `async` is named."""
+    """If a coroutine forgets to await `job.fail` or `job.give_back`, the end of the block does what the call would have
+    done, instead of removing the job. Using `with` in place of `async with` raises an error that says so."""
     jobs = d.aio.queue("q/")
     for call in (lambda job: job.fail("no"), lambda job: job.give_back(delay=3600)):
         await jobs.put("x")
@@ -274,7 +291,8 @@ async def test_a_forgotten_await_removes_no_job(d):
 
 @in_a_loop
 async def test_a_coroutine_can_wait_until_its_job_is_lost(d):
-    """The event loop keeps running meanwhile."""
+    """`wait_lost` returns false after its timeout, and true once the job is cancelled. It doesn't block the event
+    loop."""
     jobs = d.aio.queue("q/")
     await jobs.put("x")
     job = await jobs.get()

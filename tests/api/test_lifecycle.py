@@ -160,7 +160,7 @@ def test_after_close_everything_is_a_closed_error(any_dict: Dict) -> None:
     new exception object, so tracebacks don't grow."""
     d = any_dict
 
-    def raised(call: Callable[[Dict], object]) -> ClosedError:
+    def closed_error_of(call: Callable[[Dict], object]) -> ClosedError:
         with pytest.raises(ClosedError) as info:
             call(d)
         return info.value
@@ -169,8 +169,8 @@ def test_after_close_everything_is_a_closed_error(any_dict: Dict) -> None:
     views = d.items(), d.values(), d.keys()
     d.close()
     for name, call in EVERYTHING.items():
-        first = raised(call)
-        second = raised(call)
+        first = closed_error_of(call)
+        second = closed_error_of(call)
         assert first is not second, name
         assert len(traceback.extract_tb(first.__traceback__)) == len(traceback.extract_tb(second.__traceback__)), name
     for view in views:
@@ -208,7 +208,7 @@ def test_close_from_many_threads(open_dict: Opener) -> None:
 
 
 def test_close_inside_a_with_block_that_raises(open_dict: Opener) -> None:
-    """If a `with` block raises, the dict is closed, and earlier writes are kept."""
+    """If a `with` block raises an error, the dict is closed, and earlier writes are kept."""
     with pytest.raises(ZeroDivisionError), open_dict() as d:
         d["a"] = 1
         raise ZeroDivisionError
@@ -218,19 +218,19 @@ def test_close_inside_a_with_block_that_raises(open_dict: Opener) -> None:
 
 
 def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`close` does not close the pipe while another thread is about to write to it: the descriptor's number could
-    belong to another file by then."""
+    """`close` doesn't close the pipe that wakes the node's thread while another thread is about to write to it, because
+    the descriptor's number could belong to another file by then."""
     d = open_dict()
     d["a"] = 1
     closing = threading.Thread(target=d.close)
     real_write = nonblocking.write
-    seen: list[bool] = []
+    was_open: list[bool] = []
 
     def write(descriptor: int, data: bytes) -> int:
-        if threading.current_thread() is threading.main_thread() and not seen:
+        if threading.current_thread() is threading.main_thread() and not was_open:
             closing.start()
             closing.join(0.1)  # if `close` doesn't wait for this thread, it closes the pipe now
-            seen.append(raised_by(lambda: os.fstat(descriptor)) is None)
+            was_open.append(raised_by(lambda: os.fstat(descriptor)) is None)
         return real_write(descriptor, data)
 
     monkeypatch.setattr(nonblocking, "write", write)
@@ -241,15 +241,15 @@ def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkey
     finally:
         monkeypatch.undo()
         closing.join(30)
-    assert seen == [True]
+    assert was_open == [True]
     waker.sleeping = True
     waker.wake()  # after `close`, this writes nothing and raises nothing
 
 
 @pytest.mark.parametrize("left", [0, 1], ids=["none", "one"])
 def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int) -> None:
-    """If the system can't start another thread, opening a dict fails at once and leaves nothing behind. It can be tried
-    again."""
+    """If the system can start no more threads, or only one, opening a dict fails at once and leaves nothing behind. A
+    later attempt succeeds."""
     (address,) = free_addresses(1)
     real_start = threading.Thread.start
     started: list[str] = []
@@ -265,8 +265,8 @@ def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, le
         with pytest.raises(RuntimeError, match="can't start new thread"):
             ReplicatedDict[Any, Any](tmp_path / "d", address=address)
     assert len(started) == left
-    with ReplicatedDict[Any, Any](tmp_path / "d", address=address) as again:
-        again["a"] = 1
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address) as reopened:
+        reopened["a"] = 1
 
 
 def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,6 +285,7 @@ def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def held(d: Dict) -> Held:
+    """Acquire a lock, and return only its `Held`."""
     lock = d.lock("x")
     assert lock.acquire()
     assert lock.held is not None
@@ -317,6 +318,7 @@ def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> Non
         used.clear()
         gc.collect()
     assert any(str(open_dict.args[0]) in str(each.message) and "was not closed" in str(each.message) for each in caught)
+    # The directory is free again.
     open_dict().close()
 
 
@@ -331,6 +333,7 @@ def test_what_has_ended_keeps_no_dict_open(open_dict: Opener) -> None:
         getattr(each, how)()
     with pytest.warns(ResourceWarning, match="a ReplicatedDict in .* was not closed"):
         del d
+    # `released` was still alive when the dict was collected.
     assert released.name == "x"
 
 
@@ -373,7 +376,8 @@ def test_forgotten_collected_by_its_own_thread(open_dict: Opener, caplog: pytest
         assert d == {"a": 1}
 
 
-def forget(opening: str, then: str) -> None:
+def assert_exits_with_a_warning(opening: str, then: str) -> None:
+    """Run a program that opens a dict, executes `then`, and exits without closing the dict."""
     ended = run(f"d = {opening}; {then}; print('done', flush=True)", flags=["-W", "always"])
     assert (ended.returncode, ended.stdout) == (0, "done\n")
     assert "ResourceWarning" in ended.stderr and "not closed" in ended.stderr
@@ -383,12 +387,16 @@ def forget(opening: str, then: str) -> None:
 @pytest.mark.mostly_slow
 def test_interpreter_exits_when_forgotten(open_dict: Opener) -> None:
     """If the program does not call `close`, the interpreter still exits, with a warning."""
-    forget(in_a_program(open_dict), "d['a'] = 1")
+    assert_exits_with_a_warning(in_a_program(open_dict), "d['a'] = 1")
 
 
 def test_interpreter_exits_when_no_peer_is_running(tmp_path: Path) -> None:
+    """A program that doesn't close its dict still exits, with a warning, even if none of the node's peers is
+    running."""
     address, *peers = free_addresses(3)
-    forget(in_a_program(partial(ReplicatedDict, tmp_path, address=address, peers=peers)), "d.status()")
+    assert_exits_with_a_warning(
+        in_a_program(partial(ReplicatedDict, tmp_path, address=address, peers=peers)), "d.status()"
+    )
 
 
 @pytest.mark.mostly_slow
@@ -467,6 +475,7 @@ print("fine")
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS[2:])  # the test above has the others
 def test_gevent_with_a_node_in_another_process(tmp_path: Path, kind: str) -> None:
+    """Greenlets can read and write a dict whose node runs in another process."""
     with opener(tmp_path, kind, options=QUICK, timeout=60) as open_dict:
         script = f"""
 from gevent import monkey; monkey.patch_all()
@@ -514,6 +523,7 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
         return kinds == {ClosedError}, d.status().address, "closed" in repr(d)
 
     machine = copy_of(d).machine
+    # Put the state machine into the state that it has in the middle of an update.
     machine.readable = Overlay(machine.items, {"a": Item(b"", b"", 1, 1)})
     result = in_child(work)
     machine.readable = machine.items
@@ -531,8 +541,8 @@ def test_a_future_of_the_parent(any_dict: Dict) -> None:
 
 @pytest.mark.mostly_slow
 def test_fork_and_ordinary_exit(open_dict: Opener) -> None:
-    """A child that exits normally, and so runs everything that is registered for exit, disturbs neither its parent nor
-    the file."""
+    """A forked child that exits normally, and so runs the `atexit` functions, disturbs neither its parent's dict nor
+    the database file."""
     script = f"""
 import os, sys
 with {in_a_program(open_dict)} as d:
@@ -562,21 +572,21 @@ def test_fork_child_opens_its_own(d: Dict, tmp_path: Path) -> None:
     assert d["a"] == 1
 
 
-def sockets() -> set[str]:
+def open_sockets() -> set[str]:
     return {path for _, path in open_descriptors() if path.startswith("socket:")}
 
 
 def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
     """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
     connections."""
-    before = sockets()
+    before = open_sockets()
     with cluster(tmp_path, options=STEADY) as nodes:
         leader = leader_of(nodes)
         term = leader.status().term
         wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")
         connections = [[peer.connections for peer in copy_of(node).engine.peers.values()] for node in nodes]
         for number in range(3):
-            result = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
+            result = in_child(lambda: (open_sockets() - before, [raised_by(node.close) for node in nodes]))
             assert result == repr((set(), [None] * 3))
             for node in nodes:
                 node[number] = number
@@ -589,6 +599,7 @@ def test_fork_while_others_write(any_dict: Dict) -> None:
     d = any_dict
     stop = threading.Event()
     written: list[Any] = []
+    # The child can't use its parent's own node, but it can use an attached or connected dict.
     expected = repr([ClosedError if isinstance(copy_of(d), RaftNode) else None] * 2)
 
     def write(name: int) -> None:
@@ -696,35 +707,35 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
 ) -> None:
     """If the caller of a write has given up, a linearizable read of the same process waits until the write is applied,
     or never will be. Here, the disk hangs after the write was sent."""
-    hangs = threading.Event()
-    goes_on = threading.Event()
+    disk_hangs = threading.Event()
+    disk_resumes = threading.Event()
     commit = Store.commit
 
     def hang(store: Store, commit_index: int = 0) -> None:
         if store.pending:
-            hangs.set()
-            goes_on.wait(20)
+            disk_hangs.set()
+            disk_resumes.wait(20)
         commit(store, commit_index)
 
-    async def cancelled(d: Dict) -> None:
+    async def cancel_a_write(d: Dict) -> None:
         task = asyncio.ensure_future(d.aio.set("paid", 1))
-        await asyncio.to_thread(hangs.wait, 60)
+        await asyncio.to_thread(disk_hangs.wait, 60)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    def interrupted(*_: object) -> bool:
-        hangs.wait(60)
+    def raise_ctrl_c(*_: object) -> bool:
+        disk_hangs.wait(60)
         raise KeyboardInterrupt
 
     with open_dict() as d, ThreadPoolExecutor(1) as pool:
         d["other"] = 1
         monkeypatch.setattr(Store, "commit", hang)
         if face == "cancelled":
-            asyncio.run(cancelled(d))
+            asyncio.run(cancel_a_write(d))
         elif face == "interrupted":
             with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-                patch.setattr(copy_of(d), "wait", interrupted)
+                patch.setattr(copy_of(d), "wait", raise_ctrl_c)
                 d["paid"] = 1
         else:
             with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
@@ -735,7 +746,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
             found = pool.submit(d.get, "paid", linearizable=True)
         else:
             found = pool.submit(lambda: asyncio.run(d.aio.get("paid", linearizable=True)))
-        goes_on.set()
+        disk_resumes.set()
         assert found.result() == 1
         assert is_current(copy_of(d)) or not isinstance(copy_of(d), RaftNode), "a leader's later reads wait for nothing"
 
@@ -764,39 +775,40 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
 def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """When a node stops by itself, each callback of `on_stop` is called once with the reason, after the directory is
     free. Callbacks that are added later are called at once."""
-    told: queue.Queue[Any] = queue.Queue()
+    reported: queue.Queue[Any] = queue.Queue()
     d = ReplicatedDict[str, int](tmp_path / "d")
     d.wait_ready(30)
 
     def reopen(error: ReplidictError) -> None:
         d.close()
-        with ReplicatedDict[str, int](tmp_path / "d") as again:
-            again["reopened"] = 1
-        told.put((error, threading.current_thread()))
+        with ReplicatedDict[str, int](tmp_path / "d") as reopened:
+            reopened["reopened"] = 1
+        reported.put((error, threading.current_thread()))
 
+    # Two callbacks that fail must not keep the third from running.
     d.on_stop(Mock(side_effect=ZeroDivisionError))
     d.on_stop(lambda error: sys.exit(1))
     d.on_stop(reopen)
-    failing = StorageError("the disk is gone")
+    disk_error = StorageError("the disk is gone")
     with pytest.raises(StorageError):
-        copy_of(d).call(Mock(side_effect=failing)).result(30)
-    error, thread = told.get(timeout=30)
-    assert error is failing and thread is not threading.current_thread()
-    d.on_stop(told.put)
-    assert told.get(timeout=30) is failing
-    assert told.empty()
+        copy_of(d).call(Mock(side_effect=disk_error)).result(30)
+    error, thread = reported.get(timeout=30)
+    assert error is disk_error and thread is not threading.current_thread()
+    d.on_stop(reported.put)
+    assert reported.get(timeout=30) is disk_error
+    assert reported.empty()
     assert [record for record in caplog.records if "on_stop" in record.getMessage() and record.exc_info]
     assert "called sys.exit()" in caplog.text
 
 
 def test_on_stop_is_not_called_by_close(open_dict: Opener) -> None:
     """`on_stop` callbacks are not called if the program closes the dict itself."""
-    told: list[ReplidictError] = []
+    reported: list[ReplidictError] = []
     d = open_dict()
-    d.on_stop(told.append)
+    d.on_stop(reported.append)
     d.close()
-    d.on_stop(told.append)
-    assert not [each for each in threading.enumerate() if each.name.startswith("on_stop")] and told == []
+    d.on_stop(reported.append)
+    assert not [each for each in threading.enumerate() if each.name.startswith("on_stop")] and reported == []
 
 
 @needs_full_device
@@ -816,8 +828,8 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     closing.join(60)
     assert not closing.is_alive(), "close() hangs"
     assert "could not remove a snapshot" in caplog.text
-    with ReplicatedDict[Any, Any](tmp_path) as again:
-        assert again == {"key": "value"}
+    with ReplicatedDict[Any, Any](tmp_path) as reopened:
+        assert reopened == {"key": "value"}
     assert not (tmp_path / INCOMING).exists()
 
 
@@ -834,32 +846,34 @@ def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
 def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls that wait for a majority raise `ClosedError` as soon as `close` is called, even if `close` itself has to
     wait, here for a name lookup that hangs."""
-    hanging = threading.Event()
-    asked = threading.Event()
+    lookup_may_end = threading.Event()
+    lookup_began = threading.Event()
     real = socket.getaddrinfo
 
     def lookup(host: str, port: int, **how: Any) -> Any:
         if host.endswith(".test") and not how["flags"] & socket.AI_NUMERICHOST:
-            asked.set()
-            assert hanging.wait(120)
+            lookup_began.set()
+            assert lookup_may_end.wait(120)
             raise socket.gaierror(socket.EAI_NONAME, "unknown")
         return real(host, port, **how)
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
     monkeypatch.setattr(dialing, "LOOKUP_JOIN", 120.0)
-    own = free_addresses(1)[0].replace("127.0.0.1", "localhost")
-    d: Dict = ReplicatedDict(tmp_path, address=own, peers=["a.test:7000"], secret="a secret of this test", timeout=120)
-    assert asked.wait(30)
-    told: queue.Queue[type[BaseException] | None] = queue.Queue()
+    address = free_addresses(1)[0].replace("127.0.0.1", "localhost")
+    d: Dict = ReplicatedDict(
+        tmp_path, address=address, peers=["a.test:7000"], secret="a secret of this test", timeout=120
+    )
+    assert lookup_began.wait(30)
+    errors: queue.Queue[type[BaseException] | None] = queue.Queue()
     for call in (WRITES["set"], WRITES["popitem"], READS["barrier"], READS["get, linearizable"]):
-        threading.Thread(target=lambda call=call: told.put(raised_by(partial(call, d)))).start()
+        threading.Thread(target=lambda call=call: errors.put(raised_by(partial(call, d)))).start()
     wait_until(lambda: len(copy_of(d).proposals._queue) == 2, "the writes wait")
     closing = threading.Thread(target=d.close)
     closing.start()
     try:
-        assert [told.get(timeout=30) for _ in range(4)] == [ClosedError] * 4
+        assert [errors.get(timeout=30) for _ in range(4)] == [ClosedError] * 4
     finally:
-        hanging.set()
+        lookup_may_end.set()
         closing.join()
 
 

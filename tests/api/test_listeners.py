@@ -33,7 +33,8 @@ class Flag:
 
 @pytest.mark.parametrize("prefix", ["a/", "b/"])
 def test_each_change_is_reported_in_order(any_dict, prefix):
-    """The keys may be copied or not. The present values come first, but only with `snapshot=True`."""
+    """`on_change` reports each set, delete and expiry in order, for a sub-dict or a single key, with or without a local
+    copy. With `snapshot=True`, the current values come first."""
     d = any_dict
     view = d.sub(prefix)
     view["old"] = 0
@@ -55,7 +56,7 @@ def test_each_change_is_reported_in_order(any_dict, prefix):
 
 @in_a_loop
 async def test_a_coroutine_is_awaited_and_may_use_the_dict(any_dict, monkeypatch):
-    """The event loop is never blocked."""
+    """`on_change` awaits a coroutine callback, which may itself write to the dict. The event loop is never blocked."""
     never_blocks_a_loop(any_dict, monkeypatch)
     a = any_dict.aio
     await a.set("b/old", {"on": True})
@@ -75,42 +76,44 @@ async def test_a_coroutine_is_awaited_and_may_use_the_dict(any_dict, monkeypatch
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_after_falling_behind_it_gets_the_differences(tmp_path, kind):
-    """That includes deleted keys, and leaves out those that it already knows."""
+    """A listener that falls behind the history gets one event for each key that differs from what it last saw,
+    including deleted keys. It then continues with new changes."""
     events = Events()
-    go_on = threading.Event()
+    may_continue = threading.Event()
     with alone(tmp_path / "d", kind, options=FORGETFUL, timeout=60) as d:
         d.update(same=0, gone=0, busy=0)
-        with d.on_change(lambda event: events.put(event) or go_on.wait(60)):
+        with d.on_change(lambda event: events.put(event) or may_continue.wait(60)):
             d["first"] = 0
             events.next()
             del d["gone"]
             for number in range(1, 51):
                 d["busy"] = number
             d["new"] = 0
-            go_on.set()
+            may_continue.set()
             assert events.next(3) == [("set", "busy", 50, 0), ("set", "new", 0, None), ("delete", "gone", None, 0)]
             d["last"] = 0
             assert events.next() == [("set", "last", 0, None)]
 
 
 def test_no_key_is_missed_through_an_election_and_a_snapshot(caplog):
-    """The listener's node is cut off for longer than the others keep their logs."""
+    """A listener on the leader misses no key, although its node is cut off until the others have compacted their logs,
+    and catches up by a snapshot."""
     caplog.set_level("INFO")
     mirror = {}
 
-    def follow(event):
+    def update_mirror(event):
         assert mirror.pop(event.key, None) == event.previous
         if event.kind == "set":
             mirror[event.key] = event.value
 
     with Cluster(timeout=60, options=FORGETFUL) as nodes:
-        away = nodes.leader()
-        others = [number for number in range(3) if number != away]
+        old_leader = nodes.leader()
+        others = [number for number in range(3) if number != old_leader]
         d = nodes[others[0]]
         d.update(same=0, gone=0)
-        with nodes[away].on_change(follow, snapshot=True):
+        with nodes[old_leader].on_change(update_mirror, snapshot=True):
             wait_until(lambda: len(mirror) == 2, "the first values are reported")
-            nodes.partition([away], others)
+            nodes.partition([old_leader], others)
             del d["gone"]
             for number in range(1000):
                 d[number % 20] = number
@@ -122,7 +125,8 @@ def test_no_key_is_missed_through_an_election_and_a_snapshot(caplog):
 
 @pytest.mark.parametrize("fail", [lambda: 1 / 0, sys.exit, lambda: asyncio.sleep(0)])
 def test_an_error_of_the_callback_is_logged(d, caplog, fail):
-    """So is a coroutine that nothing would await. The listener goes on."""
+    """If a callback raises an error, calls `sys.exit`, or returns a coroutine that nothing would await, that is logged
+    with the key. The listener continues with the next event."""
     events = Events()
     with d.on_change(lambda event: fail() if event.key == "bad" else events.put(event)):
         d.update(bad=1, good=1)
@@ -133,7 +137,8 @@ def test_an_error_of_the_callback_is_logged(d, caplog, fail):
 
 @in_a_loop
 async def test_an_error_of_a_coroutine_is_logged(d, caplog):
-    """That includes a cancellation of something that it awaits."""
+    """If a coroutine callback raises an error, even `CancelledError`, that is logged with the key, and the listener
+    continues."""
     events = asyncio.Queue()
 
     async def report(event):
@@ -148,7 +153,8 @@ async def test_an_error_of_a_coroutine_is_logged(d, caplog):
 
 
 def test_a_value_that_cannot_be_decoded_holds_up_no_other(d, caplog):
-    """It is logged, and its repair is reported."""
+    """A listener logs and skips a value that doesn't fit its type, and still reports the other keys. It reports the key
+    again once it has a valid value."""
     events = Events()
     d.update({"flags/bad": "text", "flags/good": {"on": True}})
     with d.sub("flags/", type=Flag).on_change(events.put, snapshot=True):
@@ -158,7 +164,8 @@ def test_a_value_that_cannot_be_decoded_holds_up_no_other(d, caplog):
 
 
 def test_a_dropped_listener_goes_on_until_its_dict_is_closed(d, caplog):
-    """Its thread then ends, without a message."""
+    """A listener keeps working although the program has no reference to it. When the dict is closed, the listener's
+    thread ends without logging anything."""
     events = Events()
     d.on_change(events.put)
     gc.collect()
@@ -170,7 +177,8 @@ def test_a_dropped_listener_goes_on_until_its_dict_is_closed(d, caplog):
 
 
 def test_a_dropped_listener_goes_on_until_its_event_loop_ends(d):
-    """Its watch is closed then."""
+    """An asyncio listener keeps working although the program has no reference to it. When the event loop ends, the
+    listener's watch is closed."""
 
     async def listen():
         events = []
@@ -178,6 +186,7 @@ def test_a_dropped_listener_goes_on_until_its_event_loop_ends(d):
         gc.collect()
         await d.aio.set("a", 1)
         await until(lambda: events, "the change is reported")
+        # This listener is opened just before the loop ends.
         await d.aio.on_change(print)
 
     asyncio.run(listen())
@@ -185,7 +194,8 @@ def test_a_dropped_listener_goes_on_until_its_event_loop_ends(d):
 
 
 def test_close_waits_for_a_running_call(d):
-    """No further call is made, even for the same write."""
+    """Closing a listener waits for the callback that is running. No further callback starts, not even for another key
+    of the same write."""
     calls = []
 
     def report(event):
@@ -200,7 +210,8 @@ def test_close_waits_for_a_running_call(d):
 
 
 def test_close_does_not_hang_with_the_callback(d, caplog):
-    """It logs that it has given up."""
+    """If a callback hangs, closing its listener gives up after the dict's timeout, and logs that the callback is still
+    running."""
     begun, over = threading.Event(), threading.Event()
     d["a"] = 1
     set_timeout(d, 0.01)
@@ -212,7 +223,8 @@ def test_close_does_not_hang_with_the_callback(d, caplog):
 
 @in_a_loop
 async def test_the_callback_may_close_its_listener(d, caplog):
-    """It doesn't wait for itself."""
+    """A callback may close its own listener, in a thread or in a task. `close` doesn't wait for that callback, and no
+    further event is delivered."""
     keys = []
     in_thread = d.on_change(lambda event: in_thread.close() or keys.append(event.key))
 
@@ -231,7 +243,8 @@ async def test_the_callback_may_close_its_listener(d, caplog):
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_gets_no_calls(tmp_path):
-    """It may close the listener, which goes on in the parent."""
+    """A listener's callback is not called in a forked child. If the child closes the listener, it keeps working in the
+    parent."""
     events = Events()
     with alone(tmp_path / "d", "attached", options=QUICK, timeout=60) as d, d.on_change(events.put) as listener:
         assert in_child(lambda: (d.update(a=1), listener.close(), events.empty())) == "(None, None, True)"
@@ -239,7 +252,8 @@ def test_a_forked_child_gets_no_calls(tmp_path):
 
 
 def test_likely_slips_are_explained(d):
-    """The arguments are swapped, the function doesn't fit, or the key is meant as a prefix."""
+    """`on_change` explains common mistakes: swapped arguments, a callback with the wrong parameters, a coroutine
+    function on a blocking dict, and a prefix that is passed as a key."""
     with pytest.raises(ValueError, match="needs a function, not 'key'"):
         d.on_change("key", print)
     with pytest.raises(TypeError, match="with event"):

@@ -47,8 +47,8 @@ class TestSemaphore(_OnADict, lock_tests.BoundedSemaphoreTests):  # type: ignore
         return self.opened.semaphore(f"semaphore {next(NUMBERS)}", value)
 
     def test_acquire_with_a_timeout(self) -> None:
-        """Replaces `test_acquire_timeout`: free permits are acquired, and if there is none, `acquire` returns False in
-        time."""
+        """`acquire` with a timeout takes a free permit, and returns False if there is none. This replaces CPython's
+        `test_acquire_timeout`, whose time limit is too short for a commit."""
         semaphore = self.semtype(2)
         with pytest.raises(ValueError, match="non-blocking"):
             semaphore.acquire(False, timeout=1.0)

@@ -52,13 +52,14 @@ def d(dict_of_module: Dict) -> Dict:
 
 
 def waiters(d: Dict, name: str) -> int:
+    """Return how many requests are waiting for the lock with this name."""
     return max((each.waiters for each in d.locks() if each.name == name), default=0)
 
 
 @pytest.mark.slow
 def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
-    """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards.
-    The lease is still in use for another lock."""
+    """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards. A
+    second lock keeps the process's lease alive, so the release can't come from the lease's end."""
     with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d, d.lock("another"):
 
         def work() -> None:
@@ -73,14 +74,14 @@ def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
 
 
 def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
-    """A copy of `held.lost` in another process would never be set."""
+    """Pickling `held.lost` raises a `TypeError`, because a copy of the event in another process would never be set."""
     with d.lock("report") as held, pytest.raises(TypeError, match="another process"):
         pickle.dumps(held.lost)
 
 
 def test_two_releases_of_one_grant(d: Dict) -> None:
-    """If a lock is released twice, at the same time or one after the other, or by a signal handler at any line of the
-    first release, each release succeeds."""
+    """Releasing the same grant of a lock twice is harmless, whether the second release comes afterwards or interrupts
+    the first at any line, as a signal handler can."""
     point = 0
     reached = True
     while reached:
@@ -157,14 +158,14 @@ def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogC
     """A node without a leader doesn't know who holds a lock now, so `LockTimeout` names nobody. If a release has not
     been applied when `release` returns, that is logged, and it is applied once there is a majority."""
     with Cluster(3, timeout=60) as nodes, nodes[0].lock("x"):
-        mine = nodes[2].lock("mine", ttl=600)
-        assert mine.acquire(timeout=60)
+        isolated_lock = nodes[2].lock("mine", ttl=600)
+        assert isolated_lock.acquire(timeout=60)
         set_timeout(nodes[2], 0.5)
         nodes.partition({0, 1}, {2})
         assert not nodes[2].lock("x").acquire(blocking=False)
         with pytest.raises(LockTimeout, match="no majority"):
             nodes[2].lock("x").__enter__()
-        mine.release()
+        isolated_lock.release()
         assert "the lock 'mine' is not released yet" in caplog.text
         nodes.heal()
         assert nodes[0].lock("mine").acquire(timeout=60)
@@ -182,7 +183,8 @@ def test_a_fence_of_another_dict_is_refused(d: Dict, tmp_path: Path) -> None:
 
 
 def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
-    """`release` on another object with the same name raises an error that says why, and the lock is still held."""
+    """Calling `release` on another object for the same lock raises an error that says why, as does releasing more
+    permits than the object holds. The real holders keep their locks."""
     with d.lock("x") as held, d.semaphore("s", 3) as permit:
         with pytest.raises(RuntimeError, match=r"'x' is not held by this object: .* d.locks\(\)"):
             d.lock("x").release()
@@ -212,16 +214,18 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
     """If Ctrl-C interrupts `acquire`, it raises `KeyboardInterrupt`, and the request is withdrawn."""
     main = threading.main_thread().ident
     assert main is not None
-    over = threading.Event()
+    acquire_ended = threading.Event()
 
     def interrupt() -> None:
         wait_until(lambda: waiters(d, "interrupted") == 1, "it waits")
-        while not over.is_set():  # repeatedly, because Python misses a signal that comes just before the thread waits
+        while (
+            not acquire_ended.is_set()
+        ):  # repeatedly, because Python misses a signal that comes just before the thread waits
             if sys.platform == "win32":
                 interrupt_main()
             else:
                 signal.pthread_kill(main, signal.SIGINT)
-            over.wait(5)
+            acquire_ended.wait(5)
 
     with d.lock("interrupted"), ThreadPoolExecutor(1) as pool:
         interrupting = pool.submit(interrupt)
@@ -229,7 +233,7 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
             try:
                 d.lock("interrupted").acquire()
             finally:
-                over.set()
+                acquire_ended.set()
         interrupting.result()
         wait_until(lambda: waiters(d, "interrupted") == 0, "it left the line")
 
@@ -237,64 +241,66 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
 def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
     """Every write with `fence=held`, including a transaction as a whole, is applied while the lock is held. Afterwards
     it is refused with `LockLost`, which is a `NotCommitted`, even if the holder still believes in its lock."""
-    one = nodes[0]
-    two = nodes[1]
+    holder = nodes[0]
+    other_node = nodes[1]
     runs: list[object] = []
 
     def body(t: Transaction[Any, Any]) -> None:
         runs.append(t.increment("f"))
         t.set("g", 9, ttl=900)
 
-    def block() -> None:
-        with one.transaction(fence=held) as t:
+    def write_in_with_block() -> None:
+        with holder.transaction(fence=held) as t:
             body(t)
 
-    with one.lock("fence") as held:
-        revision = one.set("f", 1, fence=held)
-        assert one.compare_and_set("f", 1, 2, fence=held)
-        revision = one.set("f", 3, fence=held, ttl=900)
-        assert one.ttl("f") is not None
-        assert one.replace("f", 4, revision=revision, fence=held)
-        assert one.add("g", 1, fence=held)
-        assert isinstance(one.submit("f", 5, fence=held).result(), int)
-        one.transact(body, fence=held)
-        block()
-    one.barrier()
-    revision = one.revision
-    with two.lock("fence"):
+    with holder.lock("fence") as held:
+        revision = holder.set("f", 1, fence=held)
+        assert holder.compare_and_set("f", 1, 2, fence=held)
+        revision = holder.set("f", 3, fence=held, ttl=900)
+        assert holder.ttl("f") is not None
+        assert holder.replace("f", 4, revision=revision, fence=held)
+        assert holder.add("g", 1, fence=held)
+        assert isinstance(holder.submit("f", 5, fence=held).result(), int)
+        holder.transact(body, fence=held)
+        write_in_with_block()
+
+    # The lock has been released, and another node acquires it. Every write with the old fence must fail.
+    holder.barrier()
+    revision = holder.revision
+    with other_node.lock("fence"):
         calls: list[Callable[[], object]] = [
-            lambda: one.set("f", 9, fence=held),
-            lambda: one.add("h", 9, fence=held),
-            lambda: one.compare_and_set("f", 7, 9, fence=held),
-            lambda: one.replace("f", 9, revision=revision, fence=held),
-            lambda: one.submit("f", 9, fence=held).result(),
-            lambda: one.transact(body, fence=held),
-            block,
+            lambda: holder.set("f", 9, fence=held),
+            lambda: holder.add("h", 9, fence=held),
+            lambda: holder.compare_and_set("f", 7, 9, fence=held),
+            lambda: holder.replace("f", 9, revision=revision, fence=held),
+            lambda: holder.submit("f", 9, fence=held).result(),
+            lambda: holder.transact(body, fence=held),
+            write_in_with_block,
         ]
         for call in calls:
             with pytest.raises(LockLost, match="token") as caught:
                 call()
             assert isinstance(caught.value, NotCommitted)
-    assert one.revision == revision
-    assert one["f"] == 7 and runs == [6, 7, 8, 8], "nothing is tried again"
+    assert holder.revision == revision
+    assert holder["f"] == 7 and runs == [6, 7, 8, 8], "nothing is tried again"
 
 
 def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
     """`break_lock` takes the lock from the holder with this token, and only from that one. The holder's callbacks run
     once, in a thread that may use the dict, and its `with` block ends with `LockLost`."""
-    one = nodes[0]
-    two = nodes[1]
+    holder = nodes[0]
+    other_node = nodes[1]
     called: list[int] = []
     ran = threading.Event()
-    with pytest.raises(LockLost, match="break_lock"), one.lock("broken") as held:
-        held.on_lost(lambda: called.append(one.set("called", 1)))
+    with pytest.raises(LockLost, match="break_lock"), holder.lock("broken") as held:
+        held.on_lost(lambda: called.append(holder.set("called", 1)))
         held.on_lost(ran.set)
         held.on_lost(lambda: 1 / 0)
-        assert not two.break_lock("broken", token=held.token + 1)
+        assert not other_node.break_lock("broken", token=held.token + 1)
         held.check()
-        assert two.break_lock("broken", token=held.token)
+        assert other_node.break_lock("broken", token=held.token)
         assert held.lost.wait(60)
-        with two.lock("broken") as later:
+        with other_node.lock("broken") as later:
             assert later.token > held.token
             with pytest.raises(LockLost):
                 held.check()
@@ -303,8 +309,8 @@ def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
     late = threading.Event()
     held.on_lost(late.set)  # called at once, because the lock is lost already
     assert late.wait(60)
-    with pytest.raises(ZeroDivisionError), one.lock("broken") as held:
-        two.break_lock("broken", token=held.token)
+    with pytest.raises(ZeroDivisionError), holder.lock("broken") as held:
+        other_node.break_lock("broken", token=held.token)
         held.lost.wait(60)
         raise ZeroDivisionError  # an exception from the block itself is not replaced
 
@@ -326,10 +332,11 @@ def test_a_lost_lock_is_reported_without_the_cluster() -> None:
     """A holder that is cut off from all other nodes learns that its lock is lost: `lost` is set, callbacks run, and
     `check` and `release` raise."""
     called = threading.Event()
-    with Cluster(3) as c, pytest.raises(LockLost), c[0].lock("cut", ttl=10) as held:
+    with Cluster(3) as test_cluster, pytest.raises(LockLost), test_cluster[0].lock("cut", ttl=10) as held:
         held.on_lost(called.set)
-        c.partition({0}, {1, 2})
-        c.clock.advance(9)
+        test_cluster.partition({0}, {1, 2})
+        # The holder gives its lock up shortly before the ttl of 10 seconds ends.
+        test_cluster.clock.advance(9)
         assert held.lost.is_set()
         assert called.wait(60)
         with pytest.raises(LockLost):
@@ -363,19 +370,19 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
     """All nodes are candidates, and one of them leads. When it stops, another one takes over. `leader` returns the
     current one."""
     running: list[int] = []
-    led = []
+    tokens = []
 
-    def stand(number: int) -> Leadership:
+    def start_candidate(number: int) -> Leadership:
         def run(held: Held) -> None:
             running.append(number)
             assert len(running) == 1
-            led.append(held.token)
+            tokens.append(held.token)
             held.lost.wait()
             running.remove(number)
 
         return nodes[number].run_as_leader("boss", run, info=f"candidate {number}")
 
-    candidates = [stand(number) for number in range(3)]
+    candidates = [start_candidate(number) for number in range(3)]
     for _ in range(3):
         wait_until(lambda: len(running) == 1 and candidates[running[0]].is_leader, "one leads, and works")
         (number,) = running
@@ -385,14 +392,14 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
         assert info is not None and info.info == f"candidate {number}"
         candidates[number].stop()
         assert not candidates[number].is_leader
-    assert led == sorted(set(led))
-    assert len(led) == 3
+    assert tokens == sorted(set(tokens))
+    assert len(tokens) == 3
     wait_until(lambda: nodes[0].leader("boss") is None, "nobody leads")
 
 
 def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
-    threads and for coroutines."""
+    """If the function or coroutine of `run_as_leader` doesn't end within the dict's timeout, `stop` calls the `on_lost`
+    callbacks and releases the lock."""
     for core in (d._core, d.aio._core):
         monkeypatch.setattr(core, "timeout", 0.1)
     called = threading.Event()
@@ -425,14 +432,16 @@ def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.Mon
     assert candidate.error is None
     with pytest.raises(LockLost, match="this candidate was stopped"):
         led[0].check()
+
+    # The same with a coroutine.
     called.clear()
     leads.clear()
     asyncio.run(main())
 
 
 def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """If the work raises, the exception is logged and kept, and the leadership is given up. After a pause the work is
-    tried again. Work that returns is not repeated."""
+    """If the function of `run_as_leader` raises an error, the error is logged and kept in `candidate.error`, and the
+    lock is released. The function is tried again after a pause, until it returns normally."""
     attempts: list[int] = []
 
     def work(held: Held) -> None:
@@ -450,8 +459,8 @@ def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.Log
 
 
 def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the work ends with `LockLost` because its lock was taken away, it is tried again at once, without the pause
-    that follows a failure."""
+    """If the function of `run_as_leader` raises `LockLost` because its lock was broken, it runs again at once, without
+    the pause that follows a failure."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
         monkeypatch.setattr(f"replidict.api.leadership.{pause}", 3600)
     tokens: list[int] = []
@@ -470,8 +479,8 @@ def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkey
 
 
 def test_pauses_of_work_that_fails() -> None:
-    """The pause doubles while the work keeps failing, up to 30 seconds, and is short again after the work has run for a
-    long time."""
+    """The pause before `run_as_leader` retries a failing function doubles each time, up to 30 seconds. It is short
+    again after the function has run for a long time."""
     pauses = [0.0]
     for _ in range(10):
         pauses.append(next_pause(pauses[-1], led=1.0))
@@ -480,7 +489,8 @@ def test_pauses_of_work_that_fails() -> None:
 
 
 def test_what_is_no_lock(d: Dict) -> None:
-    """An invalid argument raises a `ValueError` that names it."""
+    """An invalid argument of `lock`, `semaphore`, `break_lock` or `run_as_leader` raises a `ValueError` that names
+    it."""
     wrong: list[dict[str, Any]] = [
         {"name": ""}, {"name": 5}, {"name": "x" * 2000}, {"name": "\ud800"}, {"info": 5}, {"shared": 1}, {"ttl": -1},
     ]  # fmt: skip
@@ -533,10 +543,12 @@ def test_tokens_grow_across_restore(tmp_path: Path) -> None:
 
 @pytest.mark.needs_copy("it changes the copy's table of locks")
 def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
+    """While the node's thread passes a lock from one holder to the next, `leader`, `locks` and `locked` never report
+    the lock as free."""
     with d.lock("x"):
         holders = copy_of(d).machine.coordination.locks.by_name["x"].holders
         ((request, ticket),) = holders.items()
+        # A reader that finds no holder pauses and looks again. The handover completes during that pause.
         monkeypatch.setattr("replidict.local_copy.locks.pause", lambda: holders.update({request: ticket}))
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
             holders.clear()

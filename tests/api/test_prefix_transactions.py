@@ -46,6 +46,7 @@ def rng(request):
 
 
 def fill(d):
+    """Reset the dict to two keys under "a/" and one under "b/"."""
     d.clear()
     d["a/1"] = 0
     d["a/2"] = 0
@@ -54,6 +55,7 @@ def fill(d):
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_other_keys_cause_no_conflict(d, read):
+    """A transaction that has read the prefix "a/" commits although keys outside that prefix are written meanwhile."""
     fill(d)
     with d.lock("l") as held, d.transaction(fence=held) as t:
         assert t["b/1"] == 0
@@ -68,7 +70,8 @@ def test_other_keys_cause_no_conflict(d, read):
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_any_change_under_the_prefix_conflicts(d, change):
-    """The process notices it if its copy has the change, and otherwise the state machine does."""
+    """A transaction that has read a prefix conflicts with any change under it. The caller's process detects the
+    conflict from its local copy. With that check disabled, the state machine detects it."""
     for read in READS.values():
         for stale in (ReadSet.stale, lambda self: False):
             fill(d)
@@ -81,6 +84,8 @@ def test_any_change_under_the_prefix_conflicts(d, change):
 
 @pytest.mark.parametrize("read", [lambda t: t["b/1"], lambda t: t.scan("b/"), len, list, lambda t: t.scan()])
 def test_a_body_never_sees_two_states(d, read):
+    """If a prefix changes after a transaction has scanned it, a read that would show the newer state raises
+    `TransactionConflict` instead of returning."""
     fill(d)
     seen = []
     with pytest.raises(TransactionConflict), d.transaction() as t:
@@ -91,6 +96,8 @@ def test_a_body_never_sees_two_states(d, read):
 
 
 def test_old_keys_are_read_without_checking_the_prefix_again(d):
+    """After an unrelated write, a transaction reads an unchanged key without checking again whether the prefix that it
+    scanned has changed."""
     fill(d)
     with d.transaction() as t:
         t.scan("a/")
@@ -100,6 +107,9 @@ def test_old_keys_are_read_without_checking_the_prefix_again(d):
 
 
 def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
+    """`summaries` gives the right summary for each of several random key ranges, and iterates over the keys only
+    once."""
+
     class Counting(dict):
         passes = 0
 
@@ -132,7 +142,8 @@ def test_all_ranges_are_summarized_in_one_pass_over_the_keys():
 
 @pytest.mark.parametrize("stale", [ReadSet.stale, lambda self: False], ids=["here", "in the log"])
 def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
-    """A write conflicts if and only if it would have changed the page."""
+    """A transaction that has read a page with `scan` conflicts with a write if and only if the write would have changed
+    that page."""
     keys = ["a", "a/", "a/1", "a/1\0", "a/2", "a/3", "a/4", "a0"]
     for _ in range(50):
         d.clear()
@@ -148,14 +159,16 @@ def test_a_page_depends_on_the_range_that_it_covers(d, stale, rng):
 
 
 def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng):
+    """A page that a transaction reads with `scan` includes the transaction's own writes. If another write comes in
+    between, the transaction commits only if the page is still the same."""
     keys = [f"a/{number}" for number in range(8)]
     for _ in range(50):
         d.clear()
         d.update(dict.fromkeys(rng.sample(keys, 5), 0))
-        own = {key: rng.choice([None, 2]) for key in rng.sample(keys, 3)}
+        own_writes = {key: rng.choice([None, 2]) for key in rng.sample(keys, 3)}
         page = {"after": rng.choice([None, *keys]), "limit": rng.randint(1, 3), "reverse": rng.random() < 0.5}
         with suppress(TransactionConflict), d.transaction() as t:
-            for key, value in own.items():
+            for key, value in own_writes.items():
                 t.pop(key, None) if value is None else t.set(key, value)
             seen = t.scan("a/", **page)
             t[0] = "committed"
@@ -166,6 +179,7 @@ def test_a_page_has_the_own_writes_and_commits_only_if_it_is_still_right(d, rng)
 
 @pytest.mark.needs_copy("it counts the reads of the copy", part_will_do=True)
 def test_a_page_reads_no_more_keys_than_it_returns(d):
+    """In a transaction, `scan(limit=1)` looks up only a few of the 300 keys under the prefix."""
     d.update({f"a/{number:03}": 0 for number in range(300)})
     machine = copy_of(d).machine
     with d.transaction() as t, mock.patch.object(type(machine), "find", autospec=True) as find:
@@ -177,6 +191,7 @@ def test_a_page_reads_no_more_keys_than_it_returns(d):
 
 
 def test_a_page_that_is_read_twice_is_the_same(d):
+    """If a page changes between two identical scans in a transaction, the transaction raises `TransactionConflict`."""
     fill(d)
     with pytest.raises(TransactionConflict), d.transaction() as t:
         t.scan("a/", limit=1)
@@ -191,14 +206,17 @@ def test_a_scan_with_a_lone_surrogate_commits(d, page):
 
 
 def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict):
-    """The keys change meanwhile. Once the index is complete, a commit no longer looks at all keys."""
+    """A node builds its index of sorted keys bit by bit while it checks transactions, even though keys change in
+    between. Once the index is complete, it is correct, and a commit no longer scans all keys."""
     d = replidict_dict
     rng = random.Random(0)
     machine = copy_of(d).machine
     d.update({f"a/{number}": 0 for number in range(600)} | dict.fromkeys(range(20), 0))
 
     def commit():
-        d.set(f"a/{rng.randrange(900)}", 1), d.delete(f"a/{rng.randrange(900)}"), d.delete(rng.randrange(20))
+        d.set(f"a/{rng.randrange(900)}", 1)
+        d.delete(f"a/{rng.randrange(900)}")
+        d.delete(rng.randrange(20))
         seen = summary([item for key, item in machine.items.items() if str(key).startswith("a/17")])
         asked = TransactUnder([], [], ranges=[(KeyRange("a/17"), *seen)], read_at=0)
         assert transact_under(machine, asked) == machine.revision
@@ -212,6 +230,8 @@ def test_a_node_without_readers_builds_its_index_while_it_commits(replidict_dict
 
 
 def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
+    """A transaction that reads 3,000 keys under one prefix never conflicts with a thread that keeps writing under
+    another prefix."""
     d = emptied(dict_of_module)
     d.update({f"a/{number}": 1 for number in range(3000)})
     stop = threading.Event()
@@ -237,7 +257,8 @@ def test_the_first_attempt_commits_beside_a_busy_writer(dict_of_module):
 
 
 def test_listings_pages_and_counts_follow_the_own_writes(d, rng):
-    """Calls on nested sub-dicts alternate at random. Each gives what it would on a plain dict, also in its order."""
+    """In a transaction, listings, pages and counts of nested sub-dicts reflect the transaction's own writes. Random
+    calls give the same results, in the same order, as on a plain dict."""
 
     class Name(str):
         __slots__ = ()

@@ -69,7 +69,7 @@ def fresh(cluster: Dicts, codec: Json) -> Iterator[None]:
 
 
 def test_comparing(cluster: Dicts) -> None:
-    """Values are compared after they are decoded, not by their bytes."""
+    """With a custom codec, `compare_and_set` compares decoded values, not their bytes, so 1.0 matches 1."""
     d = cluster[0]
     d["k"] = 1
     assert d.compare_and_set("k", 1.0, [1])
@@ -100,19 +100,19 @@ def test_adding(cluster: Dicts) -> None:
 
 
 def test_writes_on_other_nodes_count(cluster: Dicts) -> None:
-    """Each node decides with everything that was acknowledged on any node before the call, even if it then changes
-    nothing."""
+    """With a custom codec, `compare_and_set` and `increment` see every write that another node has acknowledged before
+    the call, even if the call then changes nothing."""
     for n in range(60):
-        there = cluster[n % 3]
-        here = cluster[(n + 1) % 3]
-        there["k"] = n
-        assert here.compare_and_set("k", n, "text")
+        node = cluster[n % 3]
+        next_node = cluster[(n + 1) % 3]
+        node["k"] = n
+        assert next_node.compare_and_set("k", n, "text")
         with pytest.raises(TypeError, match="unchanged"):
-            there.increment("k")
-        here["k"] = n
-        assert there.increment("k") == n + 1
-        here["k"] = "text"
-        assert not there.compare_and_set("k", n + 1, 0)
+            node.increment("k")
+        next_node["k"] = n
+        assert node.increment("k") == n + 1
+        next_node["k"] = "text"
+        assert not node.compare_and_set("k", n + 1, 0)
 
 
 def test_many_add_at_a_time(cluster: Dicts) -> None:
@@ -147,17 +147,17 @@ def test_transactions_without_reading(cluster: Dicts) -> None:
     can make it fail."""
     d = cluster[0]
     d["n"] = 1
-    seen = d.revision
+    revision = d.revision
 
     def fill(command: Commit) -> None:
-        command.expect("n", seen)
+        command.expect("n", revision)
         command.increment("n", 2)
         command.set("m", 5)
         command.increment("m", 1)
         command.discard("m")
         command.increment("m", 1)
 
-    assert asyncio.run(commit(d.aio, fill, 10)) == seen + 1
+    assert asyncio.run(commit(d.aio, fill, 10)) == revision + 1
     assert dict(d) == {"n": 3, "m": 1}
     with pytest.raises(TransactionConflict) as caught:
         asyncio.run(commit(d.aio, fill, 10))
@@ -166,7 +166,8 @@ def test_transactions_without_reading(cluster: Dicts) -> None:
 
 
 def test_a_fence(cluster: Dicts) -> None:
-    """The lock is checked first: if it is lost, `LockLost` is raised whether the values are equal or not."""
+    """`compare_and_set` checks its fence first: with a lost lock, it raises `LockLost` whether or not the values are
+    equal."""
     d = cluster[0]
     d["k"] = 1
     with d.lock("l") as held:
@@ -177,7 +178,7 @@ def test_a_fence(cluster: Dicts) -> None:
     assert d["k"] == 2
 
 
-def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> Dict:
+def with_decoder(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> Dict:
     """Return the same dict with a codec that decodes with `decode`."""
     codec = Json()
     codec.decode = decode  # type: ignore[method-assign]
@@ -187,7 +188,8 @@ def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> D
 
 
 def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the value keeps changing, the call fails when its timeout has passed, and says that it changed nothing."""
+    """With a custom codec, `increment` retries while other writers change the value. When its timeout has passed, it
+    raises `NotCommitted`."""
     d = cluster[0]
     d["n"] = 0
     clock = copy_of(d).clock
@@ -202,11 +204,12 @@ def test_a_value_that_changes_again_and_again(cluster: Dicts, monkeypatch: pytes
         return number
 
     with pytest.raises(NotCommitted, match=r"other writers kept changing the value of 'n' for 5 s"):
-        reading(d, disturbed, 5.0).increment("n")
+        with_decoder(d, disturbed, 5.0).increment("n")
 
 
 def test_what_can_not_be_compared(cluster: Dicts) -> None:
-    """If `==` raises an exception, the error names the key."""
+    """If comparing the decoded values raises an exception, `compare_and_set` raises an `EncodingError` that names the
+    key."""
 
     class Odd:
         def __eq__(self, other: object) -> bool:
@@ -215,5 +218,5 @@ def test_what_can_not_be_compared(cluster: Dicts) -> None:
     d = cluster[0]
     d["k"] = 1
     with pytest.raises(EncodingError, match="the value of 'k' can't be compared: RuntimeError: no"):
-        reading(d, lambda data: Odd()).compare_and_set("k", 2, 3)
+        with_decoder(d, lambda data: Odd()).compare_and_set("k", 2, 3)
     assert d["k"] == 1

@@ -80,12 +80,13 @@ def test_without_a_job_get_raises_empty(jobs: Queue[Any]) -> None:
 def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None:
     """If a worker has lost its job, a transaction that finishes the job writes nothing. Otherwise the commit also
     removes the job."""
-    late = jobs.get()
+    lost_job = jobs.get()
+    # Deleting the job's key takes the job away from its worker.
     del d[next(iter(d))]
-    wait_until(late.lost.is_set, "the job is lost")
+    wait_until(lost_job.lost.is_set, "the job is lost")
     with pytest.raises(LeaseLost, match="job 1 no longer belongs to this worker"), d.transaction() as t:
         t["result"] = 1
-        late.done(t)
+        lost_job.done(t)
     assert "result" not in d
     jobs.put("y")
     with jobs.get() as job, d.transaction() as t:
@@ -114,18 +115,21 @@ def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict, job
 def test_a_job_is_given_back_when_the_transaction_around_it_fails(
     d: Dict, jobs: Queue[Any], error: type[Exception]
 ) -> None:
-    """The job is free again at once, although the program still refers to it."""
+    """If a transaction fails after `job.done(t)`, the job is available again at once, although the program still refers
+    to the `Job`."""
     with pytest.raises(error), d.transaction() as t:
         with jobs.get() as job:
             t["count"] = t.get("count", 0) + 1
             job.done(t)
+        # Either cause a conflict by writing "count", or raise `ZeroDivisionError`.
         d["count" if error is TransactionConflict else "other"] = 1 // (error is TransactionConflict)
     assert jobs.get(block=False).attempts == 2 and job.number == 1
 
 
 @in_a_loop
 async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The job is free again, although the program keeps the cancelled task, whose traceback refers to the job."""
+    """If a task is cancelled while it commits `job.done(t)`, the job is available again, although the cancelled task's
+    traceback still refers to the `Job`."""
     jobs = d.aio.queue("jobs/")
 
     async def work() -> None:
@@ -145,8 +149,8 @@ async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeyp
 
 
 def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
-    """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
-    neither. Repeating the same call does nothing."""
+    """A job that was given back can't be marked as done, and a job that is done can't be given back. Repeating the same
+    call does nothing, and neither does the end of the job's `with` block."""
     with jobs.get() as job:
         job.give_back()
         job.give_back()
@@ -180,9 +184,9 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
     with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
         patch.setattr(Waiter, "write", write_too_late)
         job.give_back(delay=3600)
-    for again in (job.done, job.give_back):
+    for later_call in (job.done, job.give_back):
         with pytest.raises(LeaseLost, match="was lost to another worker before"):
-            again()
+            later_call()
     assert jobs.get(timeout=60).attempts == 2
 
 
@@ -192,9 +196,9 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
 def test_the_end_of_a_job_can_be_repeated(
     jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch, first: str, second: str, late: bool
 ) -> None:
-    """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
-    The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
-    after the second call has begun."""
+    """After `done` or `give_back` has raised `OutcomeUnknown` but was applied, repeating the same call succeeds, and
+    the other call raises `LeaseLost`. With `late`, the first command is applied only after the second call has
+    begun."""
     job = jobs.get()
     write = Waiter.write
     unanswered = list[Any]()
@@ -229,24 +233,25 @@ def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], mo
 
 
 def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
-    """If a worker's timeout expires just when it gets a job, that does not count as an attempt."""
+    """Twelve workers poll a queue with a very short timeout, and each job is still done on its first attempt. A timeout
+    that expires just as a worker gets a job doesn't count as an attempt."""
     jobs = d.queue("jobs/")
-    seen = list[int]()
-    over = threading.Event()
+    attempts = list[int]()
+    stop = threading.Event()
 
     def work() -> None:
-        while not over.is_set():
+        while not stop.is_set():
             with suppress(queue.Empty), jobs.get(timeout=0.02) as job:
-                seen.append(job.attempts)
+                attempts.append(job.attempts)
 
     with ThreadPoolExecutor(12) as pool:
         workers = [pool.submit(work) for _ in range(12)]
         for number in range(20):
             jobs.put(number)
-            wait_until(lambda: len(seen) > number, "it is done")  # noqa: B023 -- called at once
-        over.set()
+            wait_until(lambda: len(attempts) > number, "it is done")  # noqa: B023 -- called at once
+        stop.set()
         assert [worker.result() for worker in workers] == [None] * 12
-    assert seen == [1] * 20
+    assert attempts == [1] * 20
 
 
 def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -254,8 +259,8 @@ def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeyp
     it, could wait for a job that it holds itself."""
     with monkeypatch.context() as patch, pytest.raises(NotCommitted), jobs.get() as job:
         patch.setattr(type(job), "done", Mock(side_effect=NotCommitted("no majority")))
-    with jobs.get(timeout=60) as again:
-        assert (again.number, again.attempts) == (job.number, 2)
+    with jobs.get(timeout=60) as retried:
+        assert (retried.number, retried.attempts) == (job.number, 2)
 
 
 @pytest.mark.needs_copy("it looks at the copy's table of waiting workers")
@@ -273,8 +278,8 @@ def test_a_job_that_goes_from_thread_to_thread(d: Dict, jobs: Queue[Any]) -> Non
 
 
 def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a worker's copy does not contain imported jobs yet, the worker still makes a queue of them, not an empty
-    one."""
+    """Jobs can be imported by writing their keys directly. A worker gets such jobs even if its local copy doesn't have
+    them yet when it creates the queue."""
     d.update({f"jobs/{number:016}": number for number in (1, 2)})
     views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
     monkeypatch.setattr(answers, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
@@ -286,7 +291,8 @@ def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pyte
 def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
     d: Dict, monkeypatch: pytest.MonkeyPatch, use: str
 ) -> None:
-    """Jobs may be imported right before the first command of a worker, or of a program that adds a job."""
+    """If a job's key is written directly, just before the first `get` or `put` creates the queue, that imported job is
+    still handed out first."""
     jobs = d.queue("jobs/")
     proposals = copy_of(d).proposals
     submit = proposals.submit
@@ -334,7 +340,7 @@ def test_without_a_majority_get_raises_not_committed() -> None:
     ],
 )
 def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
-    """The error says what the argument must be."""
+    """An invalid argument of a queue or stream raises a `ValueError` that says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):
         wrong(whole)
 
@@ -343,8 +349,8 @@ def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
 
 
 def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
-    """Concurrent appends leave no gap in the numbers. A follower can begin after any entry, and gets all later ones in
-    order."""
+    """Concurrent appends to a stream leave no gap in the numbers. A reader on any node can begin after any entry, and
+    gets all later entries once, in order."""
     count = 40
     with cluster(tmp_path) as nodes, ThreadPoolExecutor(8) as pool:
         numbers = pool.map(lambda n: nodes[n % 3].stream("audit/").append(n), range(count))
@@ -361,7 +367,8 @@ def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
 
 @pytest.mark.needs_copy("it stops the copy in the middle of a log entry")
 def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
+    """A stream's reader may read a new entry before the node looks for readers to wake. The reader is still woken for
+    the next entry."""
     stream = d.stream("s/")
     woken = threading.Event()
     taken = list[Any]()
@@ -385,8 +392,8 @@ def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, mon
 
 
 def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
-    """`HistoryLost` says from where a slow follower can go on. It is also raised for a follower that wants to begin
-    after an entry that the stream never had."""
+    """If a stream drops entries that a slow reader hasn't read, the reader gets `HistoryLost`, which says where it can
+    continue. So does a reader that wants to begin after an entry that the stream never had."""
     stream = d.stream("s/", keep=2)
     with stream.follow() as entries:
         for n in range(5):
@@ -400,7 +407,7 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
     with stream.follow(after=0) as entries:
         for n in range(5):
             stream.append(n)
-        if copy_of(d).prefixes is not None:  # this follower has fetched its first page when it was opened
+        if copy_of(d).prefixes is not None:  # this reader fetched its first page when it was opened
             assert [next(entries).number, next(entries).number] == [4, 5]
         with pytest.raises(HistoryLost, match=r"entry [46] .* was removed before"):
             next(entries)
@@ -409,16 +416,16 @@ def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
 
 
 def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_path: Path) -> None:
-    """After a restore, lost entries' numbers are not used again. A follower that had read such an entry gets
-    `HistoryLost`, and others skip the gap."""
+    """After a restore, a stream doesn't reuse the numbers of the entries that were lost. A reader that had read such an
+    entry gets `HistoryLost`, and other readers skip the gap."""
     stream = d.stream("s/", keep=2)
     stream.append("a")
     whole.backup(tmp_path / "backup")
     stream.append("lost")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
-    with ReplicatedDict[Any, Any](tmp_path / "restored", timeout=60) as again:
+    with ReplicatedDict[Any, Any](tmp_path / "restored", timeout=60) as restored_dict:
         name = stream._prefix
-        restored = again.stream(name, keep=2)
+        restored = restored_dict.stream(name, keep=2)
         assert restored.append("b") > 2
         assert [entry.value for entry in restored.read()] == ["a", "b"] and len(restored) == 2
         with restored.follow(after=0) as entries:
@@ -431,7 +438,7 @@ def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_p
 
 
 def test_a_closed_follower_ends(d: Dict) -> None:
-    """When a follower is closed, its iteration stops, even if another thread is waiting in it."""
+    """Closing a stream's reader ends its iteration, even if another thread is waiting in it."""
     stream = d.stream("s/")
     stream.append("x")
     entries = stream.follow(after=0)
@@ -456,7 +463,7 @@ def test_imported_entries_are_counted_at_once(d: Dict) -> None:
 
 
 def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower looks up each imported entry by its key, without searching all entries for the last one."""
+    """A stream's reader looks up each imported entry by its key, without listing all entries."""
     d.update({f"s/{number:016}": number for number in (1, 2, 3)})
     with d.stream("s/").follow(after=0) as entries:
         with monkeypatch.context() as patch:
@@ -467,8 +474,8 @@ def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pyt
 
 
 def test_numbers_that_an_import_skips_are_not_missed(d: Dict) -> None:
-    """If imported entries have gaps between their numbers, a follower continues after the gap. This also applies to one
-    that has not read any entry yet, and to entries that are not a stream yet."""
+    """If imported entries have gaps between their numbers, a stream's reader skips the gaps. That also works under a
+    prefix that has not been used as a stream before."""
     stream = d.stream("s/")
     stream.append("first")
     with stream.follow() as entries:
@@ -480,7 +487,8 @@ def test_numbers_that_an_import_skips_are_not_missed(d: Dict) -> None:
 
 
 def test_entries_that_are_imported_later(d: Dict) -> None:
-    """Workers and followers that are already there get what is imported later."""
+    """Workers and stream readers that are already waiting get entries that are imported by writing their keys. Later
+    entries are numbered after the imported ones."""
     jobs = d.queue("q/")
     audit = d.stream("s/")
     with pytest.raises(queue.Empty):

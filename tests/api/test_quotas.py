@@ -14,7 +14,8 @@ PAGE = "x" * 1000
 
 
 def test_a_quota_refuses_only_growth_under_its_prefix(any_dict):
-    """The error names the prefix, and the size is that of `dict_bytes`."""
+    """A write that would exceed a quota raises `DictFull`, which names the prefix. Writes elsewhere, and writes that
+    don't add bytes, still succeed. Removing the quota lifts the limit."""
     d = any_dict
     d["up/a"] = PAGE
     d.set_quota("up/", 2000)
@@ -29,7 +30,8 @@ def test_a_quota_refuses_only_growth_under_its_prefix(any_dict):
 
 
 def test_the_oldest_write_is_evicted_in_the_revision_of_the_new_one(any_dict):
-    """A watch sees it expire. On a sub-dict, prefixes are relative."""
+    """When a write exceeds an evicting quota, the least recently written key is evicted in the same revision, and a
+    watch sees it expire. On a sub-dict, the prefixes of quotas are relative."""
     site = any_dict.sub("site/")
     any_dict.set_quota("other/", 1)
     site.set_quota("c/", 3000, evict=True)
@@ -46,8 +48,9 @@ def test_the_oldest_write_is_evicted_in_the_revision_of_the_new_one(any_dict):
 
 
 def test_a_lowered_quota_is_met_without_further_writes(d):
-    """The leader finishes what one entry can't evict."""
+    """If a new quota requires more evictions than fit into one log entry, the leader continues evicting by itself."""
     d.update({f"c/{n:04}": 0 for n in range(3500)})
+    # The quota has room for two of the 3,500 keys.
     d.set_quota("c/", d.status().dict_bytes // 1750, evict=True)
     wait_until(lambda: list(d) == ["c/3498", "c/3499"], "the other keys are evicted")
 
@@ -57,13 +60,15 @@ def test_a_lowered_quota_is_met_without_further_writes(d):
     [(b"c/", 1, True), (None, 1, True), ("c/", 1, "no"), *(("c/", n, True) for n in (0, -1, True, 1.5, "1", 2**63))],
 )
 def test_bad_arguments_are_refused(d, prefix, size, evict):
-    """Elsewhere, 0 means no limit. Here it would evict everything."""
+    """`set_quota` raises a `ValueError` for an invalid prefix, size or `evict=`. A size of 0 is invalid: it means no
+    limit elsewhere, but would evict everything here."""
     with pytest.raises(ValueError, match="must be"):
         d.set_quota(prefix, size, evict=evict)
 
 
 def test_sizes_are_taken_as_people_write_them(d):
-    """A float is rounded down."""
+    """`set_quota` accepts a size such as "200MiB", or a float, which is rounded down. The error for an invalid size
+    shows an example."""
     for size, expected in ("200MiB", 200 * 2**20), (200e6, 200_000_000), (10_000 / 3, 3333):
         d.set_quota("c/", size)
         assert d.quotas()[0].max_bytes == expected
@@ -73,7 +78,8 @@ def test_sizes_are_taken_as_people_write_them(d):
 
 
 def test_a_likely_mistake_in_the_size_gets_a_warning(any_dict, caplog):
-    """Evicting quotas count together."""
+    """`set_quota` logs a warning if the evicting quotas together could fill the dict, or if a quota is tiny. Quotas
+    that don't evict are not counted."""
     d = any_dict
     d["key"] = 1
     half = d.status().max_dict_bytes // 2
@@ -86,7 +92,7 @@ def test_a_likely_mistake_in_the_size_gets_a_warning(any_dict, caplog):
 
 
 def test_level_5_has_no_quotas(tmp_path):
-    """The error says what is missing."""
+    """At feature level 5, there are no quotas, and `set_quota` raises an error that mentions the level."""
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5)) as d:
         assert d.quotas() == ()
         with pytest.raises(NotCommitted, match="level"):
@@ -94,7 +100,8 @@ def test_level_5_has_no_quotas(tmp_path):
 
 
 def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
-    """An error doesn't show the size of the others, either."""
+    """`quotas` lists only the prefixes that the client's token may read. The error for exceeding another quota doesn't
+    reveal its size."""
     with node_and_token(tmp_path) as (node, token):
         for prefix in ("ap", "app/c/", "flags/", "other/"):
             node.set_quota(prefix, 1)
@@ -105,7 +112,8 @@ def test_a_token_sees_only_the_quotas_that_it_may_read(tmp_path):
 
 
 def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
-    """Also within a batch, while a quota is draining, and when the replay keeps its values in a file."""
+    """Replaying an archive evicts the same keys at each revision as the live dict did. That includes batched writes, an
+    eviction that takes several entries, and a replay that keeps its values in a file."""
     monkeypatch.setattr("replidict.fsm.size.eviction.PER_ENTRY_MAX", 2)
     monkeypatch.setattr("replidict.storage.archive.value_file.MEMORY_BYTES", 0)
     content = {}
@@ -132,7 +140,8 @@ def test_the_archive_agrees_at_every_revision(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("source", ["d", "backup", "archive"])
 def test_quotas_survive_a_restart_and_a_restore(tmp_path, source):
-    """So do their counters and their order of eviction."""
+    """A quota keeps its settings, counters and order of eviction after a restart, and after a restore from a backup or
+    an archive."""
     with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", timeout=60) as d:
         d.set_quota("c:\0é/", 3000, evict=True)
         for key in "abcb":
@@ -148,7 +157,8 @@ def test_quotas_survive_a_restart_and_a_restore(tmp_path, source):
 
 
 def test_revert_brings_evicted_keys_back_only_if_they_fit(d, tmp_path):
-    """It leaves quotas as they are, and doesn't report success for keys that would be evicted again."""
+    """`revert` doesn't change quotas. It raises `DictFull` if the keys that it would bring back would be evicted again,
+    and succeeds once the quota is large enough."""
     for key in "abc":
         d[f"c/{key}"] = PAGE
     size = d.status().dict_bytes
@@ -165,7 +175,8 @@ def test_revert_brings_evicted_keys_back_only_if_they_fit(d, tmp_path):
 
 
 def test_revert_counts_the_keys_that_it_leaves_alone(d, tmp_path, caplog):
-    """They share the quota. A dry run warns, and the size that it names is enough."""
+    """When `revert` checks a quota, it also counts keys outside the reverted sub-dict. A dry run logs the size that is
+    needed, and a quota of that size is enough."""
     ann = d.sub("c/ann/")
     ann.update(a=PAGE, b=PAGE)
     ann.set("timed", PAGE, ttl=3600)
@@ -186,7 +197,8 @@ def test_revert_counts_the_keys_that_it_leaves_alone(d, tmp_path, caplog):
 @pytest.mark.parametrize("size", [None, 2000], ids=["removed", "lowered"])
 @pytest.mark.parametrize("pieces", [0, 1])
 def test_a_restore_does_not_repeat_an_eviction(tmp_path, monkeypatch, caplog, size, pieces):
-    """Just before it, the quotas are the old ones. In the middle of it, the quota stops evicting, with a warning."""
+    """Restoring the revision just before a quota caused an eviction brings back the old quotas and all keys. Restoring
+    a revision in the middle of the eviction turns eviction off, with a warning."""
     monkeypatch.setattr("replidict.fsm.size.eviction.PER_ENTRY_MAX", 2)
     with ReplicatedDict(tmp_path / "old", timeout=60) as d:
         d.set_quota("c/", 2000, evict=True)

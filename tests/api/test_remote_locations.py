@@ -26,26 +26,30 @@ has_colons = pytest.mark.skipif(sys.platform == "win32", reason="a file name can
     ],
 )  # fmt: skip
 def test_the_forms_of_other_tools_look_remote(location):
-    """The warning shows no credentials."""
+    """A path in the remote syntax of tools such as scp or rclone gives a warning, which doesn't show any
+    credentials."""
     with pytest.warns(UserWarning, match="looks remote") as warned:
         warn_of_remote_file(location)
     assert "sesame" not in str(warned[0].message)
 
 
 def test_the_advice_mentions_the_existing_data():
-    """A released program has kept its data at the local path."""
+    """The warning about a remote-looking directory says to move the existing data, which a program may have stored at
+    that local path."""
     with pytest.warns(UserWarning, match="move the existing data"):
         warn_of_remote_directory("me@vault:dict")
 
 
 def test_a_number_that_is_too_long_for_a_port_looks_remote():
-    """It names a bucket, so the directory is not named after a node's address."""
+    """ "s3:123456789012/dict" gives a warning: the number is too long for a port, so this is a bucket, not a directory
+    that is named after a node's address."""
     with pytest.warns(UserWarning, match="looks remote"):
         warn_of_remote_directory("s3:123456789012/dict")
 
 
 def test_local_paths_do_not_look_remote(recwarn):
-    """A file or a directory may also be named after its node's address."""
+    """Local paths with a colon or an "@" give no warning. That includes Windows drives, times, and names that contain a
+    node's address."""
     for location in (r"C:\dict", "C:/dict", "C:dict", "./s3:b", "/s3:b", "a/b:c", "me@work", "at-2026-12-30T14:05:00"):
         warn_of_remote_file(location)
     for name in ("10.0.0.1:7400.replidict", "[::1]:7400", "backup-localhost:7400.db", "vault:7400_a", "at-9:05.db"):
@@ -68,7 +72,8 @@ def test_local_paths_do_not_look_remote(recwarn):
     ],
 )
 def test_every_call_warns_before_it_writes(d, tmp_path_factory, monkeypatch, call):
-    """So a program that runs with `-W error` leaves nothing behind."""
+    """Every call that takes a path warns about a remote-looking one before it creates any file. Warnings are errors in
+    these tests, so nothing may be left behind."""
     monkeypatch.chdir(tmp_path_factory.mktemp("working"))
     with pytest.raises(UserWarning, match="looks remote"):
         call(d)
@@ -78,7 +83,8 @@ def test_every_call_warns_before_it_writes(d, tmp_path_factory, monkeypatch, cal
 @has_colons
 @pytest.mark.filterwarnings("always:.*looks remote")
 def test_a_command_warns_and_goes_on(tmp_path, monkeypatch):
-    """A released script may mean the local path."""
+    """`backup`, `export` and `restore` warn once about a remote-looking target, and then use it as a local path, as
+    existing scripts may expect."""
     monkeypatch.chdir(tmp_path)
     address = free_addresses(1)[0]
     with ReplicatedDict("d", address=address, options=QUICK, timeout=120) as d:

@@ -127,7 +127,8 @@ def no_log():
 
 
 def test_every_call_is_repeated():
-    """A new method must be added to `every_call`, unless a program calls it only a few times."""
+    """The module `every_call` uses every public method of the dict, so that the leak tests cover it. Methods that a
+    program calls only a few times are exempt."""
     rare = {"add_peer", "remove_peer", "transfer_leadership", "attach", "connect", "on_stop"}
     with_files = {"backup", "restore", "revert"}
     methods = {title for title, _ in inspect.getmembers(ReplicatedDict, callable) if not title.startswith("_")}
@@ -137,7 +138,8 @@ def test_every_call_is_repeated():
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [*KINDS, "token"])
 def test_calls_that_succeed(tmp_path, kind, monkeypatch):
-    """Neither the program nor its node keeps anything of the calls of threads and coroutines."""
+    """Repeating successful calls, from threads and coroutines, makes no container grow in the program or in its
+    node."""
     monkeypatch.setattr("replidict.client.remote_reads.RECENT_ROWS", 10)
     with ExitStack() as stack:
         how = {"options": SMALL, "timeout": 60}
@@ -209,7 +211,8 @@ def fail_repeatedly(d, waits, numbers):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
-    """A program that keeps trying during an outage doesn't grow, and neither does its node."""
+    """Repeating calls that time out or are cancelled during an outage makes no container grow in the program or in its
+    node."""
     with cluster(tmp_path, 2, options=SMALL, timeout=60) as (node, other), ExitStack() as stack:
         d = node if kind == "own" else stack.enter_context(opener_for(node, tmp_path / "n0", kind, timeout=60)())
         d.queue("a/jobs/").put(1)
@@ -227,7 +230,7 @@ def test_calls_that_time_out_or_are_cancelled(tmp_path, kind):
 
 
 def test_calls_that_wait_for_the_copy(d):
-    """Calls that have waited in vain until the copy may be read are forgotten."""
+    """Reads that time out or are cancelled while the local copy is not readable leave nothing behind in memory."""
     copy_of(d)._has_what_readers_saw = lambda: False
     copy_of(d).call_and_wait(copy_of(d).withhold_copy)
     set_timeout(d, SHORT)
@@ -235,6 +238,7 @@ def test_calls_that_wait_for_the_copy(d):
 
 
 def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
+    """Removing a quota frees its entry in the `QuotaTable` at once, not only at the next write."""
     with ReplicatedDict(tmp_path) as d:
         d.set_quota("a/", 10**6, evict=True)
         assert census([d])["QuotaTable"]
@@ -243,7 +247,8 @@ def test_a_removed_quota_is_forgotten_without_another_write(tmp_path):
 
 
 def test_a_registration_keeps_no_old_values(tmp_path):
-    """The history of a partial copy only says when the key was stored."""
+    """A client without a local copy keeps no values of its registration in its watch history, only the fact that the
+    key was stored."""
     with alone(tmp_path, "connected-none", timeout=60) as d, d.register("key", "old") as registration:
         registration.update("new")
         history = copy_of(d).history

@@ -22,13 +22,15 @@ from tests.support.clusters import QUICK, alone, standing_still
 
 @pytest.fixture
 def now(tmp_path):
-    """Returns the latest state."""
+    """A function that reads a state of the dict from its directory: `now()` is the latest, `now(revision)` an earlier
+    one."""
     return Archive(tmp_path / "d").at
 
 
 @pytest.mark.parametrize("kind", ["own", "attached-part", "connected-none"])
 def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
-    """A dry run only counts. Keys with a lease, then or now, are left alone. Reverting again changes nothing."""
+    """`revert` on a sub-dict restores only that sub-dict, and leaves alone keys that had a lease then or have one now.
+    A dry run only counts the changes."""
     with alone(tmp_path / "d", kind, options=QUICK, timeout=60.0) as d, d.lease(600) as lease:
         users = d.sub("users/")
         users.update(same=0, gone=1, changed=2, taken=3)
@@ -42,11 +44,13 @@ def test_a_sub_dict_is_reverted_and_nothing_else(tmp_path, now, kind):
         assert users.revert(past, dry_run=True) == Reverted(1, 1, 1) and d.revision == revision
         assert users.revert(past) == Reverted(added=1, changed=1, deleted=1)
         assert dict(users) == {"same": 0, "gone": 1, "changed": 2, "taken": 30, "leased": 6} and d["other"] == 7
+        # Reverting the whole dict now only deletes "other".
         assert asyncio.run(d.aio.revert(past)) == (0, 0, 1) and "other" not in d
 
 
 def test_keys_get_their_deadlines_back(d, now, monkeypatch):
-    """A key that would have expired stays away. A ttl that was changed after the last revision counts."""
+    """`revert` restores each key's ttl, minus the time that has passed, and doesn't bring back a key that would have
+    expired. A ttl that was changed after the revision's last write counts as part of that revision."""
     d.set("short", 1, ttl=600)
     d.set("long", 2, ttl=3600)
     d.set("permanent", 3, ttl=600)
@@ -58,13 +62,15 @@ def test_keys_get_their_deadlines_back(d, now, monkeypatch):
     past = now(before)
     real = time.time
     with monkeypatch.context() as patch:
+        # Revert as if 1,000 seconds had passed. The result counts the added, changed and deleted keys.
         patch.setattr("replidict.api.archive.time", SimpleNamespace(time=lambda: real() + 1000))
         assert d.revert(past) == (2, 1, 0)
     assert "short" not in d and 2000 < d.ttl("long") <= 2601 and d.ttl("permanent") is d.ttl("got a ttl") is None
 
 
 def test_jobs_and_streams_come_back(d, now):
-    """Jobs keep their priority, delay and state, even if the queue was destroyed."""
+    """`revert` brings back a destroyed queue and a cleared stream. Jobs keep their priority, delay, state and unique
+    name."""
     jobs = d.queue("jobs/")
     events = d.stream("events/")
     jobs.put("fails")
@@ -83,7 +89,8 @@ def test_jobs_and_streams_come_back(d, now):
 
 
 def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
-    """Other keys that are written meanwhile are reverted."""
+    """If a key gets a lease between the comparing and the writing phase of `revert`, it is left alone. A key that is
+    merely written in between is reverted."""
     d.update(leased=1, written=1)
     plan = reverting(core_of(d), now())
     d.clear()
@@ -96,7 +103,8 @@ def test_a_key_that_gets_a_lease_meanwhile_is_left_alone(d, now):
 
 
 def test_a_full_dict_is_reverted(tmp_path, now):
-    """A value that has grown is reverted first, because the deleted keys need its room."""
+    """`revert` works in a nearly full dict: it shrinks a value that has grown before it brings back a deleted key that
+    needs the room."""
     with ReplicatedDict(tmp_path / "d", options=Options(max_dict_bytes=500_000)) as d:
         d.update(a=bytes(300_000), z=1)
         past = now()
@@ -106,15 +114,17 @@ def test_a_full_dict_is_reverted(tmp_path, now):
 
 
 def test_only_an_earlier_state_is_accepted(d):
-    """A plain mapping has neither deadlines nor jobs."""
+    """`revert` refuses a plain mapping, which has neither ttls nor jobs. The error points to `Archive.at`."""
     with pytest.raises(TypeError, match=r"Archive\.at"):
         d.revert({})
 
 
 def test_restoring_a_revision(d, tmp_path):
-    """The new cluster has the keys, deadlines and jobs of that revision, even if that is within a log entry."""
+    """`restore(at=revision)` creates a cluster with the keys, ttls and jobs of that revision, even if it is in the
+    middle of a batch. An unknown revision, or a target that is in use, is refused."""
     d.set("expires", 1, ttl=600)
     d.queue("jobs/").put("job", priority=3)
+    # The three writes go into one log entry.
     with standing_still(d):
         futures = [d.submit("k", number) for number in range(3)]
     revision = futures[1].result()
@@ -131,7 +141,7 @@ def test_restoring_a_revision(d, tmp_path):
 
 
 def test_a_deadline_that_was_moved_is_reverted(d, now):
-    """One that wasn't moved is no difference."""
+    """`revert` restores a ttl that was shortened or extended, and doesn't count a key whose ttl is unchanged."""
     d.set_many({"shortened": 1, "extended": 2, "same": 3}, ttl=3600)
     past = now()
     d.expire("shortened", 600)
@@ -140,10 +150,12 @@ def test_a_deadline_that_was_moved_is_reverted(d, now):
 
 
 def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
-    """Here, reading the present keys takes ten minutes by both clocks. An earlier revert has set the deadline."""
+    """`revert` doesn't mistake the time that it spends comparing for a changed ttl. Here, each read of the current keys
+    takes ten minutes on both clocks."""
     d.set("same", 1, ttl=3600)
     plan = reverting(core_of(d), now())
     passed = []
+    # An earlier revert would leave such a slightly different deadline.
     d.expire("same", 3601)
     monkeypatch.setattr("replidict.calls.revert.SLACK_MS", 120_000)
     past_now = plan._past_now
@@ -163,7 +175,8 @@ def test_a_slow_comparison_sees_no_moved_deadline(d, now, monkeypatch):
 
 
 def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatch):
-    """The earlier value had a lease, or would have expired. If the key still has that value, it stays."""
+    """If a key's earlier value had a lease or would have expired, `revert` deletes the value that has replaced it. A
+    key that still has the earlier value stays."""
     with d.lease(600) as lease:
         d.set("leased", 1, lease=lease)
         d.set_many({"expired": 2, "renewed": 3}, ttl=600)
@@ -178,7 +191,8 @@ def test_no_later_value_stays_under_a_key_that_cant_come_back(d, now, monkeypatc
 
 
 def test_a_job_does_not_inherit_the_state_of_another(d, now):
-    """A queue that was destroyed uses its numbers again."""
+    """A destroyed queue reuses its job numbers. A job that `revert` brings back gets its own state and priority, not
+    those of the later job with the same number."""
     jobs = d.queue("jobs/")
     jobs.put("old", priority=1)
     past = now()
@@ -190,7 +204,8 @@ def test_a_job_does_not_inherit_the_state_of_another(d, now):
 
 
 def test_a_cancelled_revert_stops(d, now, monkeypatch):
-    """It finishes the command that is under way, and sends no other."""
+    """If the task that runs `revert` is cancelled, at most the command in progress is finished, and no other is
+    sent."""
     monkeypatch.setattr("replidict.calls.revert.KEYS_AT_ONCE", 1)
     d.update(a=1, b=2, c=3)
     past = now()
@@ -220,7 +235,8 @@ def test_a_cancelled_revert_stops(d, now, monkeypatch):
 
 @pytest.mark.parametrize("task", ["at", "history", "restore"])
 def test_reading_a_snapshot_shows_progress(d, tmp_path, monkeypatch, task):
-    """With many keys, that is most of the work."""
+    """`Archive.at`, `Archive.history` and `restore` report increasing progress while they read a snapshot, ending at
+    1."""
     monkeypatch.setattr("replidict.runtime.progress.REPORT_EVERY", 2)
     d.set_many(dict.fromkeys(range(10)))
     backup = tmp_path / "backup"
@@ -234,7 +250,8 @@ def test_reading_a_snapshot_shows_progress(d, tmp_path, monkeypatch, task):
 
 
 def test_a_time_before_a_backup_is_not_blamed_on_the_feature_level(d, tmp_path):
-    """An archive without a log has no writes that could lack a time."""
+    """Asking a backup for a time before it was made raises `HistoryLost`, and the message doesn't blame the feature
+    level."""
     d["k"] = 1
     d.backup(tmp_path / "backup")
     with pytest.raises(HistoryLost, match=r"the state at 2000-01-01 00:00:00\+00:00\. It has"):
@@ -242,7 +259,8 @@ def test_a_time_before_a_backup_is_not_blamed_on_the_feature_level(d, tmp_path):
 
 
 def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
-    """No answer has all of them, and keys that are not strings are compared too."""
+    """`revert` reads the current values in pages of about a megabyte, not all at once. It also compares keys that are
+    not strings."""
     d.update({f"k{number}": bytes(1000) for number in range(2500)} | {1: "one", (2,): "two"})
     past = now()
     sizes = []
@@ -259,7 +277,8 @@ def test_the_present_values_are_read_a_few_at_a_time(d, now, monkeypatch):
 
 
 def test_a_program_may_revert_to_the_state_of_another_cluster(d, now, tmp_path, caplog):
-    """It is warned if that costs keys."""
+    """`revert` accepts a state from another cluster, and logs a warning if that deletes keys. A state of the same
+    cluster gives no warning."""
     d["mine"] = 1
     past = now()
     with ReplicatedDict(tmp_path / "other", options=QUICK) as other:
@@ -271,7 +290,8 @@ def test_a_program_may_revert_to_the_state_of_another_cluster(d, now, tmp_path, 
 
 @pytest.mark.parametrize(("junk", "is_destroyed"), [(2, False), (12, False), (0, True)])
 def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
-    """They make room for new ones one at a time, and a follower reads across the entries that were undone."""
+    """After `revert`, a stream with `keep=5` counts the restored entries, and each append drops the oldest one. A
+    reader skips the numbers of the entries that were undone."""
     audit = d.stream("audit/", keep=5)
     for value in range(8):
         audit.append(value)
@@ -290,7 +310,8 @@ def test_keep_counts_the_entries_that_come_back(d, now, junk, is_destroyed):
 @pytest.mark.skipif(sys.platform == "win32", reason="needs os.pread")
 @pytest.mark.parametrize("source", ["archive", "backup"])
 def test_the_values_of_a_large_state_are_not_in_memory(tmp_path, monkeypatch, source):
-    """They can still be compared by later log entries, read, reverted and restored."""
+    """`Archive.at` keeps the values of a large state in a file, not in memory. Replaying `compare_and_set`, reading,
+    reverting and restoring still work with them."""
     monkeypatch.setattr(value_file, "MEMORY_BYTES", 0)
     values = {number: bytes([number]) * 50_000 for number in range(40)}
     with ReplicatedDict(tmp_path / "d", archive=tmp_path / "archive", options=QUICK) as d:

@@ -26,7 +26,8 @@ def d(dict_of_module):
 
 
 def test_set_if_returns_the_new_revision(d):
-    """It stores only if the key is at the revision, or absent for None. Otherwise it returns None."""
+    """`set_if` stores a value only if the key is at the given revision, or is absent for `revision=None`. It returns
+    the new revision, or None if it stored nothing."""
     assert d.set_if("k", "a", revision=1) is None and d.set_if("k", "a", revision=0) is None
     first = d.set_if("k", "a", revision=None, ttl=900)
     assert d.versioned("k") == ("a", first) and 0 < d.ttl("k") <= 901
@@ -37,7 +38,8 @@ def test_set_if_returns_the_new_revision(d):
 
 
 def test_set_if_takes_a_lease_and_a_fence(d):
-    """The key ends with its lease. With a lost lease or lock, nothing is stored."""
+    """A key that `set_if` stores with a lease is removed with the lease. With a lost lease or lock, `set_if` raises an
+    error and stores nothing."""
     with d.lease() as lease, d.lock("l") as held:
         assert d.set_if("k", 1, revision=None, lease=lease, fence=held)
     with pytest.raises(LeaseLost):
@@ -48,7 +50,8 @@ def test_set_if_takes_a_lease_and_a_fence(d):
 
 
 def test_delete_with_a_revision(d):
-    """A key that was written again stays, even if it has the same value."""
+    """`delete(revision=)` removes a key only at that revision. A key that was written again stays, even with the same
+    value."""
     first = d.set("k", "a")
     second = d.set("k", "a")
     assert d.delete("k", revision=first) is False and d.delete("k", revision=0) is False and "k" in d
@@ -57,17 +60,19 @@ def test_delete_with_a_revision(d):
 
 
 def test_a_failed_set_if_deletes_nothing(d):
-    """`delete` refuses its result, None. An unconditional delete would remove somebody else's key."""
+    """`delete` refuses `revision=None`, which a failed `set_if` returns. Treating it as no condition would delete
+    somebody else's key."""
     d["owner"] = "other"
-    mine = d.set_if("owner", "me", revision=None)
+    failed_result = d.set_if("owner", "me", revision=None)
     with pytest.raises(ValueError, match="revision=None: must be a revision"):
-        d.delete("owner", revision=mine)
+        d.delete("owner", revision=failed_result)
     assert d == {"owner": "other"}
 
 
 @pytest.mark.parametrize("wrong", [True, False, -1, "1", 1.0, 2**63, ("a", 1)])
 def test_an_invalid_revision_is_refused(d, wrong):
-    """It is never taken for 1, or for no condition."""
+    """`delete` and `set_if` raise a `ValueError` for an invalid revision, instead of treating it as 1 or as no
+    condition."""
     d["k"] = "a"
     for call in (lambda: d.delete("k", revision=wrong), lambda: d.set_if("k", "b", revision=wrong)):
         with pytest.raises(ValueError, match="must be a revision"):
@@ -76,15 +81,15 @@ def test_an_invalid_revision_is_refused(d, wrong):
 
 
 def test_a_versioned_scan(d):
-    """Each value comes with its revision and its ttl, page by page."""
-    a = d.set("p/a", 1)
-    b = d.set("p/b", 2, ttl=900)
+    """`scan(versioned=True)` returns each value with its revision and its ttl, also for a page in reverse order."""
+    revision_a = d.set("p/a", 1)
+    revision_b = d.set("p/b", 2, ttl=900)
     d["q"] = 3
     found = d.scan("p/", versioned=True)
-    assert found == [("p/a", (1, a)), ("p/b", (2, b))]
+    assert found == [("p/a", (1, revision_a)), ("p/b", (2, revision_b))]
     assert not copy_of(d).copies("p/") or d.aio.scan("p/", versioned=True) == found
     assert found[0][1].ttl is None and 0 < found[1][1].ttl <= 901
-    assert d.scan(after="q", limit=1, reverse=True, versioned=True) == [("p/b", (2, b))]
+    assert d.scan(after="q", limit=1, reverse=True, versioned=True) == [("p/b", (2, revision_b))]
 
 
 @pytest.mark.needs_copy("the node sends each value with its deadline")
@@ -104,7 +109,8 @@ def test_a_scan_does_not_mix_a_value_with_a_later_ttl(d, monkeypatch):
 
 
 def test_versioned_in_a_transaction(d):
-    """It is a read like any other. A value that the transaction itself has stored has no revision yet."""
+    """`t.versioned` returns a key's value, revision and ttl. It raises an error for a key that the transaction itself
+    has stored, which has no revision yet."""
     revision = d.set("k", "a", ttl=900)
     with d.transaction() as t:
         assert t.versioned("k") == ("a", revision) and 0 < t.versioned("k").ttl <= 901
@@ -113,6 +119,8 @@ def test_versioned_in_a_transaction(d):
             t.versioned("new")
         del t["k"]
         assert t.versioned("k") is None
+
+    # Like any other read, it conflicts with a later write, whether or not the key existed.
     for key in ("new", "absent"):
         with pytest.raises(TransactionConflict), d.transaction() as t:
             t.versioned(key)
@@ -122,7 +130,8 @@ def test_versioned_in_a_transaction(d):
 
 @pytest.mark.needs_copy("the node sends each value with its deadline")
 def test_a_transaction_does_not_mix_a_value_with_a_later_ttl(d):
-    """After an iteration, values come from a copy. The ttl of a key that has been written since is not known."""
+    """After iterating, a transaction reads from its own snapshot. If a key has been written since, `t.versioned` raises
+    `TransactionConflict`, because the ttl of the old value is no longer known."""
     d.set("k", "a", ttl=900)
     with pytest.raises(TransactionConflict), d.transaction() as t:
         list(t)
@@ -132,7 +141,8 @@ def test_a_transaction_does_not_mix_a_value_with_a_later_ttl(d):
 
 @pytest.mark.parametrize("custom", [False, True])
 def test_typed_views_and_codecs(tmp_path, custom):
-    """All four use the prefix and the type of a view, and the codec of the dict."""
+    """`set_if`, `delete(revision=)`, `scan(versioned=True)` and `t.versioned` use the prefix and type of a view, and
+    the codec of the dict."""
     codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
     with ReplicatedDict(tmp_path / "d", options=QUICK, timeout=60, **({"codec": codec} if custom else {})) as d:
         users = d.sub("users/", type=User)
@@ -149,7 +159,8 @@ def test_typed_views_and_codecs(tmp_path, custom):
 
 @pytest.mark.simulated
 def test_one_of_the_nodes_that_race_wins():
-    """In the simulator, one node creates the key, and can then renew and delete it without reading it."""
+    """When simulated nodes race to create a key with `set_if`, exactly one wins. It can rewrite the key with the
+    returned revision, but can't delete it with an older one."""
     results = []
 
     async def program(d, node, random):

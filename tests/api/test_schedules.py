@@ -31,30 +31,33 @@ def clock(monkeypatch):
     return clock
 
 
-def tick(d, value=minute_of):
+def schedule_every_minute(d, value=minute_of):
+    """Open the schedule "tick" on the queue "q/". By default, each job's value is the minute at which it was due."""
     return d.queue("q/").schedule("tick", value, every=60)
 
 
 def wait_for_jobs(d, *expected):
+    """Wait for this many jobs, and check that they have these values."""
     wait_until(lambda: len(jobs_in(d)) >= len(expected), f"the jobs are {expected}")
     assert jobs_in(d) == list(expected)
 
 
 def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
-    """Two open schedules put a time once. A later one makes up for the latest missed time, unless it was removed."""
+    """Two open schedules with the same name put only one job for each due time. A schedule that is opened later puts a
+    job for the latest missed time, unless `unschedule` was called in between."""
     d = any_dict
     jobs = any_dict.queue("q/")
-    with tick(d) as schedule, tick(d):
+    with schedule_every_minute(d) as schedule, schedule_every_minute(d):
         assert (schedule.next_run, list(d), len(jobs)) == (START + MINUTE, ["q/.schedules/tick"], 0)
         clock.minute = 1
         wait_for_jobs(d, 1)
     assert schedule.next_run is None
     clock.minute = 5
-    with tick(d):
+    with schedule_every_minute(d):
         wait_for_jobs(d, 1, 5)
     assert jobs.unschedule("tick") and not jobs.unschedule("tick")
     clock.minute = 8
-    with tick(d):
+    with schedule_every_minute(d):
         clock.minute = 9
         wait_for_jobs(d, 1, 5, 9)
     jobs.destroy()
@@ -62,7 +65,8 @@ def test_a_schedule_is_shared_continued_and_removed(any_dict, clock):
 
 
 def test_with_asyncio(any_dict, clock):
-    """The value's function may be a coroutine function, which `close` cancels. Another cancellation is an error."""
+    """With asyncio, a schedule's value may come from a coroutine function, which closing the schedule cancels. If
+    anything else cancels that function, or it raises an error, it is tried again."""
     waiting = asyncio.Event()
     errors = [asyncio.CancelledError, SystemExit]
     cancelled = []
@@ -93,7 +97,8 @@ def test_with_asyncio(any_dict, clock):
 
 
 def test_a_unique_schedule_skips_times_while_its_job_is_unfinished(any_dict, clock):
-    """Its jobs have its priority."""
+    """With `unique=True`, a schedule skips a due time while its previous job is unfinished. Its jobs get the schedule's
+    priority."""
     d = any_dict
     jobs = any_dict.queue("q/")
     with jobs.schedule("tick", minute_of, every=60, priority=-3, unique=True):
@@ -107,28 +112,36 @@ def test_a_unique_schedule_skips_times_while_its_job_is_unfinished(any_dict, clo
 
 
 def test_one_name_for_two_jobs_is_warned_of(d):
-    """The name is free in another queue, and once its schedule is closed."""
+    """Opening a schedule with the name of an open one, but another value, gives a warning. There is none in another
+    queue, or after the first schedule is closed."""
     with (
-        tick(d, "ann"),
-        tick(d, "ann"),
-        tick(d.sub("other/"), "bob"),
+        schedule_every_minute(d, "ann"),
+        schedule_every_minute(d, "ann"),
+        schedule_every_minute(d.sub("other/"), "bob"),
         pytest.warns(UserWarning, match="'tick' of 'q/'"),
     ):
-        tick(d, "bob").close()
-    tick(d, "bob").close()
+        schedule_every_minute(d, "bob").close()
+    schedule_every_minute(d, "bob").close()
 
 
 def test_a_forgotten_await_is_warned_of(d):
-    """This holds for every call that works with both `await` and `async with`."""
-    for call in (lambda: tick(d.aio), d.aio.queue("q/").get, d.aio.lease, lambda: d.aio.register("k", 1)):
+    """If a program forgets to await `schedule`, `get`, `lease` or `register`, it gets a `RuntimeWarning` at its own
+    line."""
+    for call in (
+        lambda: schedule_every_minute(d.aio),
+        d.aio.queue("q/").get,
+        d.aio.lease,
+        lambda: d.aio.register("k", 1),
+    ):
         with pytest.warns(RuntimeWarning, match="never awaited") as caught:
             call()
         assert caught[0].filename == __file__
 
 
 def test_a_schedule_follows_the_clock_of_a_test_cluster():
-    """It puts one job, for the latest time."""
-    with Cluster(1, timeout=600) as nodes, tick(nodes[0]):
+    """When a test cluster's clock advances by three minutes, a schedule for every minute puts one job, for the latest
+    time."""
+    with Cluster(1, timeout=600) as nodes, schedule_every_minute(nodes[0]):
         nodes.clock.advance(180)
         wait_for_jobs(nodes[0], 3)
 
@@ -139,29 +152,33 @@ class Mail:
 
 
 def test_a_typed_view_leaves_out_the_records(any_dict):
-    """A key of the program is listed even if its name looks like that of a record."""
+    """A view with `type=` hides the keys in which schedules record their state from listings, counts and watches. A key
+    of the program is listed even if its name looks similar."""
     view = any_dict.sub("app/", type=Mail)
-    own = {"z.schedules/own": Mail("now")}
+    program_items = {"z.schedules/own": Mail("now")}
     with view.watch() as watch:
-        tick(view, Mail("all")).close()
-        view.update(own)
-        assert [event.key for event in watch.next(60).events] == list(own)
+        schedule_every_minute(view, Mail("all")).close()
+        view.update(program_items)
+        assert [event.key for event in watch.next(60).events] == list(program_items)
     with view.watch(snapshot=True) as watch:
-        assert [event.key for event in watch.next(60).events] == list(own)
+        assert [event.key for event in watch.next(60).events] == list(program_items)
     with view.transaction() as t:
         for each in (view, t):
-            assert dict(each) == dict(each.items()) == dict(each.scan("", limit=1)) == own
-    assert view.snapshot() == asyncio.run(view.aio.snapshot()) == own and len(view.scan("", versioned=True)) == 1
+            assert dict(each) == dict(each.items()) == dict(each.scan("", limit=1)) == program_items
+    assert (
+        view.snapshot() == asyncio.run(view.aio.snapshot()) == program_items and len(view.scan("", versioned=True)) == 1
+    )
     assert len(view) == 1
 
 
 def test_a_typed_view_is_drained_around_the_records(any_dict):
-    """The records were inserted last, and stay."""
+    """`popitem` on a view with `type=` skips the keys in which schedules record their state, although they were
+    inserted last. Those keys stay when the view is empty."""
     view = any_dict.sub("app/", type=Mail)
     view.update(b=Mail("first"), a=Mail("second"))
     assert len(view) == 2
-    tick(view, Mail("all")).close()
-    tick(view.sub("more/"), Mail("all")).close()
+    schedule_every_minute(view, Mail("all")).close()
+    schedule_every_minute(view.sub("more/"), Mail("all")).close()
     assert [view.popitem()[0], view.popitem()[0]] == ["a", "b"]
     assert not view and not view.transact(len) and len(any_dict) == 2
     with pytest.raises(KeyError):
@@ -169,7 +186,8 @@ def test_a_typed_view_is_drained_around_the_records(any_dict):
 
 
 def test_a_typed_queue_in_a_sub_dict(d, clock):
-    """The function gets the due time in the schedule's zone. The record is not a job, and need not fit the type."""
+    """A schedule works on a typed queue in a sub-dict, and its function gets the due time in the schedule's time zone.
+    The schedule's own record is not a job, and need not fit the type."""
     jobs = d.sub("app/").queue("q/", type=Mail, exact=True)
     with jobs.schedule("digest", lambda due: Mail(str(due)), cron="0 3 * * *", timezone="Europe/Berlin") as schedule:
         assert str(schedule.next_run) == "2027-01-01 03:00:00+01:00"
@@ -188,25 +206,28 @@ def test_a_typed_queue_in_a_sub_dict(d, clock):
     ids=["JSON", "only text"],
 )
 def test_the_programs_codec_can_read_the_record(tmp_path, clock, codec):
-    """So the program can still read all values of its dict."""
+    """A schedule stores its record in a form that the program's custom codec can decode, so the program can still read
+    all values of its dict."""
     with ReplicatedDict(tmp_path, codec=codec, options=QUICK, timeout=60) as d:
-        tick(d, "job").close()
+        schedule_every_minute(d, "job").close()
         clock.minute = 1
-        with tick(d, "job"):
+        with schedule_every_minute(d, "job"):
             wait_for_jobs(d, "job")
         assert len(dict(d)) == 2
 
 
 def test_a_codec_that_cannot_store_the_record_is_refused(tmp_path):
-    """A record in another format would make every export of the dict fail."""
+    """If the custom codec can't store a schedule's record, `schedule` raises `EncodingError` and writes nothing. A
+    record in another format would make every export fail."""
     with ReplicatedDict(tmp_path, codec=SimpleNamespace(encode=lambda value: b"%d" % value, decode=int)) as d:
         with pytest.raises(EncodingError, match="neither a dict, a str nor bytes"):
-            tick(d)
+            schedule_every_minute(d)
         assert list(d) == []
 
 
 def test_bad_arguments_are_refused_at_once(d):
-    """Nothing is written."""
+    """`schedule` raises an error at once for an invalid name, time, option or value, or for the prefix of a stream, and
+    writes nothing."""
     d.stream("s/").append(1)
     for error, call in [
         (ValueError, lambda: d.queue("q/").schedule("", 1, every=1)),
@@ -214,9 +235,9 @@ def test_bad_arguments_are_refused_at_once(d):
         (ValueError, lambda: d.queue("q/").schedule("tick", 1, cron="nightly")),
         (ValueError, lambda: d.queue("q/").schedule("tick", 1, every=1, priority=0.5)),
         (ValueError, lambda: d.queue("q/").schedule("tick", 1, every=1, unique="name")),
-        (EncodingError, lambda: tick(d, object())),
-        (TypeError, lambda: tick(d, lambda: 1)),
-        (TypeError, lambda: tick(d, asyncio.sleep)),
+        (EncodingError, lambda: schedule_every_minute(d, object())),
+        (TypeError, lambda: schedule_every_minute(d, lambda: 1)),
+        (TypeError, lambda: schedule_every_minute(d, asyncio.sleep)),
         (ReplidictError, lambda: d.queue("s/").schedule("tick", 1, every=1)),
     ]:
         with pytest.raises(error):
@@ -225,9 +246,10 @@ def test_bad_arguments_are_refused_at_once(d):
 
 
 def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
-    """Not even `SystemExit` ends the schedule. The same goes for a value that can't be stored."""
+    """If a schedule's function raises an error, even `SystemExit`, or returns a value that can't be stored, that is
+    logged. The function is called again until the job is put."""
     results = iter([sys.exit, sys.exit, object, lambda: "job"])
-    with tick(d, lambda due: next(results)()):
+    with schedule_every_minute(d, lambda due: next(results)()):
         clock.minute = 1
         wait_for_jobs(d, "job")
     assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [SystemExit, EncodingError]
@@ -235,8 +257,9 @@ def test_an_error_of_the_function_is_logged_and_loses_no_time(d, clock, caplog):
 
 
 def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
-    """An unknown outcome may hide a job that was put, or one that was not."""
-    with tick(d):
+    """If putting a scheduled job fails or has an unknown outcome, the schedule tries again, and each due time gets
+    exactly one job."""
+    with schedule_every_minute(d):
         for minute, (error, applied) in enumerate(
             [(NotCommitted, False), (OutcomeUnknown, False), (OutcomeUnknown, True)], 1
         ):
@@ -249,30 +272,32 @@ def test_failed_writes_are_retried_without_a_duplicate(d, clock, caplog):
 
 
 def test_an_outage_puts_one_job_for_the_latest_time(clock):
-    """A schedule can even be opened during the outage."""
+    """A schedule can be opened while its node is cut off. After the outage, it puts one job, for the latest missed
+    time."""
     with Cluster(timeout=0.3) as nodes:
         nodes.partition([0], [1, 2])
-        with tick(nodes[0]):
+        with schedule_every_minute(nodes[0]):
             clock.minute = 3
             nodes.heal()
             wait_for_jobs(nodes[0], 3)
 
 
 def test_a_rollback_on_a_stale_copy_begins_with_its_next_time(clock):
-    """The node has missed a deploy, so its copy still has the definition that it opens."""
+    """A node that was cut off while a schedule's interval changed reopens the schedule with the old interval. Although
+    its stale copy still shows that interval, it starts with the next due time, and puts no job for missed ones."""
 
-    def has(when):
+    def recorded_interval_is(when):
         return nodes[1].get("q/.schedules/tick", {}).get("when") == when
 
     with Cluster(timeout=60) as nodes:
-        tick(nodes[0]).close()
+        schedule_every_minute(nodes[0]).close()
         nodes.partition([0], [1, 2])
         with nodes[1].queue("q/").schedule("tick", minute_of, every=3600):
-            wait_until(lambda: has("every 3600 s"), "the deploy has changed the record")
+            wait_until(lambda: recorded_interval_is("every 3600 s"), "the deploy has changed the record")
         clock.minute = 5
-        with tick(nodes[0]):
+        with schedule_every_minute(nodes[0]):
             nodes.heal()
-            wait_until(lambda: has("every 60 s") or jobs_in(nodes[0]), "the rollback has written")
+            wait_until(lambda: recorded_interval_is("every 60 s") or jobs_in(nodes[0]), "the rollback has written")
             clock.minute = 6
             wait_for_jobs(nodes[0], 6)
 
@@ -286,20 +311,20 @@ def test_a_rollback_on_a_stale_copy_begins_with_its_next_time(clock):
     ],
 )
 def test_a_malformed_record_is_replaced(d, clock, damage):
-    """The schedule then starts afresh."""
-    tick(d).close()
-    d["q/.schedules/tick"] = (sound := d["q/.schedules/tick"]) | damage
-    with tick(d):
-        assert d["q/.schedules/tick"] == sound
+    """If a schedule's stored record is malformed, opening the schedule replaces the record and starts afresh."""
+    schedule_every_minute(d).close()
+    d["q/.schedules/tick"] = (valid_record := d["q/.schedules/tick"]) | damage
+    with schedule_every_minute(d):
+        assert d["q/.schedules/tick"] == valid_record
         clock.minute = 1
         wait_for_jobs(d, 1)
 
 
 def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):
-    """The job is put as soon as there is room."""
+    """If the dict is full when a job is due, the schedule logs that, and puts the job as soon as there is room."""
     value = "x" * 100_000
     options = replace(QUICK, max_dict_bytes=2**20)
-    with ReplicatedDict(tmp_path, options=options, timeout=60) as d, tick(d, value):
+    with ReplicatedDict(tmp_path, options=options, timeout=60) as d, schedule_every_minute(d, value):
         with pytest.raises(DictFull):
             for number in range(100):
                 d[f"ballast/{number}"] = value
@@ -311,12 +336,13 @@ def test_a_full_dict_delays_the_job(tmp_path, clock, caplog):
 
 @pytest.mark.parametrize("copy", [True, False])
 def test_a_token_for_the_queue_is_enough(tmp_path, clock, copy):
-    """The schedule ends when the token is revoked."""
+    """A client whose token may only write the queue's prefix can run a schedule. The schedule ends when the token is
+    revoked."""
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
         token = node.create_token("app", write="q/")
         with (
             ReplicatedDict.connect(node.status().address, token=token, copy=copy, timeout=60) as d,
-            tick(d) as schedule,
+            schedule_every_minute(d) as schedule,
         ):
             clock.minute = 1
             wait_for_jobs(d, 1)
@@ -327,7 +353,8 @@ def test_a_token_for_the_queue_is_enough(tmp_path, clock, copy):
 @pytest.mark.simulated
 @pytest.mark.parametrize("seed", range(2))
 def test_in_a_simulation_with_faults(seed):
-    """The schedule follows simulated time."""
+    """In a simulation with faults, a schedule follows simulated time, and puts its jobs in order and without
+    duplicates."""
 
     async def program(a, node, random):
         async with a.queue("q/").schedule("tick", lambda due: due.timestamp(), every=2):
@@ -340,8 +367,9 @@ def test_in_a_simulation_with_faults(seed):
 
 
 def test_a_schedule_outlasts_clear_and_ends_with_its_dict(d, clock):
-    """Its thread ends, too."""
-    schedule = tick(d)
+    """A schedule keeps putting jobs after `clear` has removed its record. Closing the dict ends the schedule and its
+    thread."""
+    schedule = schedule_every_minute(d)
     d.clear()
     clock.minute = 1
     wait_for_jobs(d, 1)
@@ -349,14 +377,14 @@ def test_a_schedule_outlasts_clear_and_ends_with_its_dict(d, clock):
     assert schedule.next_run is None
     wait_until(lambda: all(each.name != "schedule tick" for each in threading.enumerate()), "the thread has ended")
     with pytest.raises(ClosedError):
-        tick(d)
+        schedule_every_minute(d)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_does_not_inherit_a_schedule(d, clock):
-    """Closing it there does not affect the parent."""
-    with tick(d) as schedule:
+    """A schedule doesn't run in a forked child, and closing it there doesn't affect the parent."""
+    with schedule_every_minute(d) as schedule:
         if (child := os.fork()) == 0:
             status = 1
             try:

@@ -129,7 +129,8 @@ async def typed_values(d, n):
 
 @pytest.mark.parametrize("kind", ["own", pytest.param("connected-part", marks=pytest.mark.slow)])
 def test_every_call_passes_the_exception_on(tmp_path, kind):
-    """No call drops or wraps the exception, and the dict works afterwards."""
+    """If a signal handler raises an exception in the middle of any call, the caller gets that exception unchanged, and
+    the dict works afterwards."""
     with alone(tmp_path, kind, options=FAST, timeout=60) as d:
         for use in (values, extensions, typed_values):
             interrupt(d, use, "_as_time", "Converter.load", "_of_object")
@@ -140,6 +141,7 @@ def test_every_call_passes_the_exception_on(tmp_path, kind):
 
 @pytest.mark.parametrize("use", [values, typed_values])
 def test_so_do_calls_with_a_custom_codec(tmp_path, use):
+    """With a custom codec, too, an exception from a signal handler reaches the caller unchanged."""
     with ReplicatedDict(tmp_path, codec=JsonCodec(), options=FAST, timeout=60) as d:
         interrupt(d, use, "LabelledCodec")
 
@@ -152,7 +154,8 @@ def first_place(places, function):
     "function", ["DirectoryLock._hold", "DiskSpace._adjust_ballast", "stuck_after", "DictCore.owning"]
 )
 def test_so_does_opening(tmp_path, function):
-    """The exception is not taken for an error of the disk, and the directory is released."""
+    """If a signal handler raises an exception while a dict is being opened, the exception is not mistaken for a disk
+    error, and the directory can be opened again."""
 
     def work():
         ReplicatedDict(tmp_path, options=FAST, timeout=60).close()
@@ -170,12 +173,14 @@ def test_a_dict_whose_closing_was_interrupted_is_closed_with_its_last_reference(
         d.close()
     del d
     gc.collect()
-    with ReplicatedDict(tmp_path, options=FAST, timeout=60) as again:
-        assert len(again) == 0
+    with ReplicatedDict(tmp_path, options=FAST, timeout=60) as reopened:
+        assert len(reopened) == 0
 
 
 def test_only_a_codecs_own_errors_are_wrapped(tmp_path):
-    """The class of an error doesn't decide that, and neither does the exception that the program is handling."""
+    """An exception from a signal handler passes through a codec unchanged, even if the codec wraps it. The same class
+    of exception becomes a `DecodingError` if the codec raises it itself, even while a signal's exception is being
+    handled."""
 
     class Codec(JsonCodec):
         def decode(self, data):
@@ -192,13 +197,15 @@ def test_only_a_codecs_own_errors_are_wrapped(tmp_path):
         try:
             fail()
         except TimeLimit:
+            # Now the codec calls the handler as a plain function, without a signal.
             fail = partial(time_is_up, SIGNAL, None)
             with pytest.raises(DecodingError):
                 d["key"]
 
 
 def test_a_transaction_that_has_read_stale_data_does_not_run_again(d):
-    """Any other error of such a run is dropped."""
+    """`transact` normally drops the error of a run that has read stale data, and runs again. An exception from a signal
+    handler is raised to the caller instead."""
     d["key"] = 0
 
     def function(t):
@@ -222,6 +229,8 @@ def uninstalling(*_):
 
 @pytest.mark.parametrize("function", [time_is_up, deleting, uninstalling, partial(uninstalling, "argument")])
 def test_handlers_are_recognized_in_all_their_forms(function):
+    """`from_signal` recognizes an exception from a signal handler, even if the handler deletes its arguments,
+    uninstalls itself, or is a `partial`."""
     signal.signal(SIGNAL, function)
     with pytest.raises(TimeLimit) as raised:
         signal.raise_signal(SIGNAL)

@@ -36,7 +36,8 @@ KEYS = st.sampled_from(["a", "b", "c/d", "", "\U0010ffff"])
 @settings(max_examples=100)
 @given(calls=st.lists(st.tuples(st.sampled_from(sorted(CALLS)), KEYS, st.integers(0, 9)), max_size=12))
 def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) -> None:
-    """Results, errors and order are those of a dict, and keys without the prefix are never changed."""
+    """For random calls, a sub-dict gives the same results, errors and order as a `dict`, and never changes keys outside
+    its prefix."""
     whole.clear()
     others = {"u": 0, "u0": 0, 5: 0}
     whole.update(others)
@@ -49,7 +50,7 @@ def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) ->
 
 
 def test_all_other_methods_take_and_return_short_keys(tmp_path: Path) -> None:
-    """All methods take and return keys without the prefix."""
+    """The methods of a sub-dict that `dict` lacks also take and return keys without the prefix."""
     with ReplicatedDict[Any, Any](tmp_path / "n", timeout=60) as d:
         users = d.sub("u/")
         assert users.add("a", 1) and not users.add("a", 2)
@@ -70,7 +71,8 @@ def test_all_other_methods_take_and_return_short_keys(tmp_path: Path) -> None:
 
 
 def test_a_watch_of_it_sees_its_keys_only(d: Dict) -> None:
-    """Events have keys without the prefix, also in a snapshot."""
+    """A watch on a sub-dict gets only events for keys under the prefix, and shows them without the prefix, also in its
+    snapshot."""
     users = d.sub("u/")
     users["a"] = 1
     with users.watch(snapshot=True) as changes, users.watch("b") as of_one, users.watch(prefix="b") as of_some:
@@ -121,7 +123,8 @@ def test_a_backup_is_of_the_whole_dict(d: Dict, tmp_path: Path) -> None:
 
 
 def test_a_key_of_the_wrong_type_warns_once(d):
-    """A lookup would otherwise look like that of a missing key. The warning points at the caller."""
+    """Looking up a key that is not a string in a sub-dict gives a warning at the caller's line, because it would
+    otherwise look like a missing key. Each sub-dict warns only once."""
     lookups = [SubDict.get, SubDict.__contains__, SubDict.versioned, SubDict.delete]
     for number, lookup in enumerate([*lookups, lambda view, key: view.transact(lambda t: t.get(key))]):
         with pytest.warns(UserWarning, match=r"so the UUID .* is never found: convert it") as caught:
@@ -131,7 +134,8 @@ def test_a_key_of_the_wrong_type_warns_once(d):
 
 
 def test_a_key_that_can_not_be_there_is_absent(d):
-    """Calls that add no key treat a key that is not a str as absent, as the whole dict treats a key it can't store."""
+    """On a sub-dict, calls that add no key treat a key that is not a string as absent. An unhashable key is still an
+    error."""
     users = d.sub("u/")
     assert type(users) is SubDict
     with pytest.warns(UserWarning, match="all keys under 'u/' are str, so the int 5 is never found"):
@@ -159,7 +163,8 @@ def test_a_key_that_can_not_be_there_is_absent(d):
 )
 @pytest.mark.needs_copy("aio.watch can't ask the node for the key")
 def test_warnings_about_patterns_look_at_the_own_keys(d, call):
-    """What looks like a pattern causes a warning only if the sub-dict has no such key, whatever the whole dict has."""
+    """On a sub-dict, `scan` and `watch` warn about an argument such as "a*" only if the sub-dict has no such key. A key
+    of that name outside the sub-dict doesn't count."""
     users = d.sub("u/")
     d["a*"] = 1
     with pytest.warns(UserWarning, match="pattern|only that key"):

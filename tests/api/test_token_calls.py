@@ -214,7 +214,7 @@ def blocking(d: Any) -> Any:
 
 
 def test_every_public_method_is_tried():
-    """A new method must be added to one of the tables."""
+    """The tables above list every public method, so that a new method can't go untested with tokens."""
     listed = {*NAMING, *LISTING, *REFUSED, *ALLOWED}
     listed |= {f"{kind}.{name}" for kind, names in LOCAL.items() for name in names.split()}
     classes = {"ReplicatedDict": [ReplicatedDict, aio.AsyncDict], "Transaction": [replidict.Transaction]}
@@ -254,7 +254,8 @@ def connect(node, request):
 @pytest.mark.mostly_slow
 @pytest.mark.filterwarnings("ignore:the prefix .* doesn't end with a separator")  # any key also serves as a prefix
 def test_calls_that_name_something(node, connect):
-    """A call works under a prefix that allows it. Otherwise it names the token and the key, and changes nothing."""
+    """A call that names a key, lock, queue or stream works if the token allows that prefix. Otherwise it raises
+    `AccessDenied`, which names the token and the key, and changes nothing."""
     d = connect(read="flags/", write="own/")
 
     async def try_all():
@@ -278,7 +279,7 @@ def test_calls_that_name_something(node, connect):
 
 
 def test_listings_show_only_what_may_be_read(node, connect):
-    """This includes counts, locks and queues."""
+    """Listings and counts of keys, locks and queues include only what the client's token may read."""
     node.sub("l/").clear()
     node.update({key: key for key in ("l/own/b", "l/other", "l/flags/a", 7, "l/own/a", "l/zz")})
     for prefix in ("l/flags/jobs/", "l/other/jobs/"):
@@ -294,7 +295,8 @@ def test_listings_show_only_what_may_be_read(node, connect):
 
 
 def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
-    """The warning names the token and the prefix. A second one would be an error here."""
+    """Listing a prefix of which the token may read nothing gives a warning that names the token and the prefix, but
+    only the first time."""
     d = connect(read="flags/")
     calls = [
         len,
@@ -313,13 +315,15 @@ def test_a_listing_of_which_nothing_may_be_read_warns_once(connect):
         for number, call in enumerate(calls):
             with pytest.warns(UserWarning, match=f"'app .* may not read any keys that begin with 'blocked/{number}/'"):
                 await done(call(d.sub(f"blocked/{number}/")))
+            # Warnings are errors in the tests, so a second one would fail here.
             await done(call(d.sub(f"blocked/{number}/")))
 
     asyncio.run(try_all())
 
 
 def test_calls_about_the_cluster(connect):
-    """A token may look at the cluster, but not change it, and may not touch the whole dict."""
+    """A client with a token may read the cluster's status and members. It may not administer the cluster, or write
+    outside its prefix."""
     d = connect(read="", write="own/")
 
     async def try_all():
@@ -333,9 +337,12 @@ def test_calls_about_the_cluster(connect):
 
 
 def test_workers_with_a_token_pass_jobs_on_and_record_errors(node, connect):
-    """A token for the queue alone is enough."""
+    """With a token for only the queue's prefix, a worker that can't decode a job passes it on to one that can, and that
+    worker's error is recorded with the job."""
     prefix = f"jobs/{next(NUMBERS)}/"
-    old, new = (blocking(connect(write=prefix)).queue(prefix, type=kind, max_attempts=1) for kind in (int, str))
+    int_queue, str_queue = (
+        blocking(connect(write=prefix)).queue(prefix, type=kind, max_attempts=1) for kind in (int, str)
+    )
 
     def waiting():
         return sum(each.prefix == prefix for each in list(copy_of(node).machine.coordination.queues.waiting.values()))
@@ -343,12 +350,12 @@ def test_workers_with_a_token_pass_jobs_on_and_record_errors(node, connect):
     with ThreadPoolExecutor(2) as pool:
         for _ in range(2):  # the second time, the old worker says who it is
             taken = []
-            for jobs in (old, new):
+            for jobs in (int_queue, str_queue):
                 taken.append(pool.submit(jobs.get, timeout=60))
                 wait_until(lambda taken=taken: waiting() == len(taken), "it waits")
-            new.put("text")
+            str_queue.put("text")
             assert isinstance(taken[0].exception(), replidict.DecodingError)
             with pytest.raises(OSError, match="full"), taken[1].result() as job:
                 job.give_back()
                 raise OSError("full")
-    assert [(job.attempts, job.error) for job in new.scan("failed")] == [(1, "OSError: full")] * 2
+    assert [(job.attempts, job.error) for job in str_queue.scan("failed")] == [(1, "OSError: full")] * 2

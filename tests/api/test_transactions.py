@@ -58,7 +58,7 @@ def transact(face: str, d: Dict, body: Callable[[T], Any], timeout: float) -> An
     return asyncio.run(d.aio.transact(body, timeout=timeout))
 
 
-def entries(d: Dict) -> int:
+def applied_index(d: Dict) -> int:
     return d.status().applied_index
 
 
@@ -88,12 +88,12 @@ def test_a_body_that_raises_writes_nothing(d: Dict) -> None:
         t["a"] = 5
         raise ZeroDivisionError
 
-    before = entries(d)
+    before = applied_index(d)
     with pytest.raises(ZeroDivisionError):
         d.transact(body)
     with pytest.raises(ZeroDivisionError), d.transaction() as t:
         body(t)
-    assert d.snapshot() == {"a": 1, "b": 2} and entries(d) == before
+    assert d.snapshot() == {"a": 1, "b": 2} and applied_index(d) == before
     with pytest.raises(ReplidictError, match="never was"):
         _ = t.revision
 
@@ -151,7 +151,8 @@ def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
 
 
 def test_no_body_sees_two_moments(d: Dict) -> None:
-    """A read ends the body at once if it doesn't fit the earlier reads, even if the body catches `Exception`."""
+    """If keys that a transaction has read are changed, a read that would show the newer state ends the transaction's
+    body at once with a conflict, even if the body catches `Exception`."""
     reads: list[Callable[[T], object]] = [
         lambda t: t["b"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.scan("c"),
         lambda t: t.pop("b"),
@@ -170,7 +171,8 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
 
 @pytest.mark.needs_copy("it replaces the copy's keys")
 def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A body that has read the old state sees nothing of a snapshot, not even while the node loads it."""
+    """A transaction that has read the old state conflicts instead of seeing a snapshot, even at the moment when the
+    node has loaded the snapshot's keys but not yet its revision."""
     machine = copy_of(d).machine
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
 
@@ -189,6 +191,7 @@ def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypat
         with monkeypatch.context() as patched:
             patched.setattr(StateMachine, "__setattr__", set_while_looking, raising=False)
             install(1, machine.revision + 1)
+    # Finish the interrupted installation, so that the dict is consistent again.
     install(2, machine.revision + 1)
 
 
@@ -256,37 +259,39 @@ def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
     with Cluster(3, timeout=60) as cluster:
         leader = cluster.leader()
         assert leader is not None
-        behind = (leader + 1) % 3
+        stale_node = (leader + 1) % 3
         others = {leader, (leader + 2) % 3}
         ran = threading.Event()
 
-        def call(body: Callable[[T], Any], timeout: float = 60) -> Any:
-            def noted(t: T) -> Any:
+        def transact_on_stale_node(body: Callable[[T], Any], timeout: float = 60) -> Any:
+            def signal_and_run(t: T) -> Any:
                 ran.set()
                 return body(t)
 
-            return transact(face, cluster[behind], noted, timeout)
+            return transact(face, cluster[stale_node], signal_and_run, timeout)
 
         def withdraw(t: T) -> int:
             t["account"] -= 10
             return int(t["account"])
 
-        cluster.partition({behind}, others)
+        cluster.partition({stale_node}, others)
         with pytest.raises(ReadTimeout):
-            call(withdraw, timeout=0.1)
+            transact_on_stale_node(withdraw, timeout=0.1)
+
+        # Each body starts on the stale copy, and the partition heals while it is running.
         for body, expected in ((withdraw, 40), (lambda t: t.get("account"), 50), (lambda t: t.clear(), None)):
-            cluster.partition({behind}, others)
+            cluster.partition({stale_node}, others)
             cluster[leader].clear()
             cluster[leader]["account"] = 50
             ran.clear()
             with ThreadPoolExecutor(1) as pool:
-                called = pool.submit(call, body)
+                called = pool.submit(transact_on_stale_node, body)
                 assert ran.wait(60)
                 cluster.heal()
                 assert called.result() == expected
         assert cluster[leader].get("account", linearizable=True) is None
         with pytest.raises(KeyError):
-            call(withdraw)
+            transact_on_stale_node(withdraw)
 
 
 def test_a_closed_dict_runs_no_body(d: Dict) -> None:
@@ -303,8 +308,8 @@ def test_a_closed_dict_runs_no_body(d: Dict) -> None:
 
 
 def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
-    """`attempts` limits the number of calls, and `timeout` their total time. The error names the limit that was
-    reached, and the keys."""
+    """`attempts=` limits how often `transact` calls its function, and `timeout=` limits the total time. The error names
+    the limit that was reached, and the conflicting keys."""
     runs: list[int] = []
 
     def body(t: T) -> None:
@@ -333,7 +338,8 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the function uses up the time after a conflict, the error reports the conflict, not a missing majority."""
+    """If the retry after a conflict uses up the timeout of `transact`, nothing is written, and the error reports the
+    conflict, not a missing majority."""
     node = copy_of(d)
     runs = list[int]()
     clock = node.clock
@@ -352,13 +358,13 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
 
 def test_a_transaction_that_only_reads_sends_nothing(d: Dict) -> None:
     """A transaction without writes makes no log entry. Its `revision` is the one that it has read."""
-    before = entries(d)
+    before = applied_index(d)
     with d.transaction() as t:
         assert (t["a"], len(t)) == (1, 2)
-    with d.transaction(linearizable=True) as u:
-        assert u["b"] == 2
+    with d.transaction(linearizable=True) as linearizable:
+        assert linearizable["b"] == 2
     assert d.transact(lambda t: sum(t.values())) == 3
-    assert entries(d) == before and t.revision == u.revision == d.revision
+    assert applied_index(d) == before and t.revision == linearizable.revision == d.revision
 
 
 def test_writes_alone_never_conflict(d: Dict) -> None:
@@ -432,9 +438,9 @@ def test_values_are_copies(d: Dict) -> None:
     with d.transaction() as t:
         with pytest.warns(LostChangeWarning):
             t["list"].append(2)
-        mine = [5]
-        t["mine"] = mine
-        mine.append(6)
+        written_list = [5]
+        t["mine"] = written_list
+        written_list.append(6)
         assert t["mine"] == [5]
     assert d["list"] == [1] and d["mine"] == [5]
 
@@ -552,28 +558,29 @@ def test_everybody_has_a_turn(tmp_path: Path) -> None:
 
 def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
     """A slow transaction that counts the keys succeeds even if others write all the time."""
-    over = threading.Event()
+    finished = threading.Event()
 
     def slow(t: T) -> None:
         t["keys"] = len(t)
         time.sleep(0.02)
 
     def write(who: int) -> None:
-        while not over.is_set():
+        while not finished.is_set():
             d.transact(lambda t: t.set(who, t.get(who, 0) + 1))
 
     def count() -> None:
         try:
             d.transact(slow, timeout=5)
         finally:
-            over.set()
+            finished.set()
 
     in_threads(count, *(lambda who=who: write(who) for who in range(4)))
     assert d["keys"] >= 2
 
 
 def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transactions of one process wait together for a lock of another one, however long that takes."""
+    """Three transactions of one process that wait for the same key's lock share one request for it, even if they wait
+    for longer than the lock's ttl."""
     monkeypatch.setattr("replidict.calls.turns.LOCK_TTL", 0.3)
     d["a"] = 0
 
@@ -584,36 +591,39 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
             time.sleep(1)
             waiters.append(d.locks()[0].waiters)
 
-    def follow() -> None:
+    def increment() -> None:
         assert begun.wait(60)
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
 
     begun = threading.Event()
     waiters = list[int]()
-    in_threads(hold, follow, follow, follow)
+    in_threads(hold, increment, increment, increment)
     assert (waiters, d["a"]) == ([1], 3)
 
 
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
-    """A transaction waits for at most half of its time for a slower one, or for a process that has died."""
-    over = threading.Event()
+    """A transaction that keeps losing conflicts takes a lock on its keys. If such a transaction hangs, or the lock is
+    never released, another `transact` still commits within its timeout."""
+    finished = threading.Event()
     runs = list[int]()
 
-    def stay(t: T) -> None:
+    def lose_then_hang(t: T) -> None:
         runs.append(t["a"])
         if len(runs) <= LOSSES:
             meanwhile(d.set, "a", 5)
             t["b"] = 0
         else:
-            over.wait(60)
+            finished.wait(60)
 
-    def go_on() -> None:
+    def increment_meanwhile() -> None:
         wait_until(lambda: len(runs) > LOSSES, "it is its turn")
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=5)
-        over.set()
+        finished.set()
 
-    in_threads(lambda: d.transact(stay), go_on)
+    in_threads(lambda: d.transact(lose_then_hang), increment_meanwhile)
     assert d["a"] == 6
+
+    # A lock that is never released, as after the crash of its holder.
     with d.lock(lock_of("a")):
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=5)
     assert d["a"] == 7
@@ -626,7 +636,8 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     "write", [lambda d: d.set("k", 1), lambda d: d.sub("p/").clear(), lambda d: d.transact(lambda t: t.set("k", 1))]
 )
 def test_a_body_that_uses_the_dict_instead_of_its_transaction_is_warned(d, write):
-    """The warning points at the program, for threads and coroutines."""
+    """If a transaction's body writes to the dict and never uses the transaction, a warning points at the program's
+    line. That applies to threads and coroutines."""
 
     async def in_a_task():
         async with d.aio.transaction():
@@ -645,7 +656,8 @@ def test_a_body_that_uses_the_dict_instead_of_its_transaction_is_warned(d, write
 
 @pytest.mark.filterwarnings("error")
 def test_writes_beside_a_transaction_are_not_warned_of(d, tmp_path):
-    """The body may have a reason if it also uses its transaction. Locks and other dicts are not part of it anyway."""
+    """A body that uses its transaction may also write to the dict directly without a warning. Taking a lock or writing
+    to another dict gives no warning either."""
     with d.transaction() as t:
         t["a"] = d.increment("attempts")
     with d.transaction() as t:
@@ -655,7 +667,7 @@ def test_writes_beside_a_transaction_are_not_warned_of(d, tmp_path):
     assert d == {"attempts": 1, "a": 1, "b": 1}
 
 
-SLIPS: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
+MISTAKES: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
     "key": (lambda t: t["a"], lambda d: d.increment("a")),
     "nested": (lambda t: t["a"], lambda d: d.transact(lambda t: t.increment("a"))),
     "range": (lambda t: t.scan("a"), lambda d: d.increment("a")),
@@ -666,8 +678,9 @@ SLIPS: dict[str, tuple[Callable[[T], object], Callable[[Dict], object]]] = {
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face):
-    """The warning names the slip. Programs provoke conflicts in this way to test their retries."""
-    for read, slip in SLIPS.values():
+    """If a body reads a key through its transaction and then changes it directly on the dict, it conflicts with itself.
+    `transact` warns once and still retries, because programs do this on purpose to test their retries."""
+    for read, slip in MISTAKES.values():
         d["a"] = 0
         runs = []
 
@@ -683,7 +696,8 @@ def test_a_body_that_conflicts_with_itself_is_warned_once_and_runs_again(d, face
 
 
 def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
-    """That includes a transaction that runs only once, and one that writes nothing itself."""
+    """If a transaction fails because its body wrote directly to the dict, the `TransactionConflict` says how often
+    those writes were made. That includes a transaction that runs only once, and one that writes nothing itself."""
     d = replidict_dict
     d["p/a"] = 0
     with pytest.raises(TransactionConflict, match="Those writes were made once"):
@@ -697,7 +711,8 @@ def test_no_error_denies_the_writes_of_a_slip(replidict_dict):
 
 
 def test_a_write_before_the_read_is_no_slip(replidict_dict):
-    """Neither is a nested transaction that only reads the key, however often others cause a conflict."""
+    """A transaction is not accused of conflicting with itself if its body writes a key before reading it, or reads it
+    in a nested transaction, while other writers cause the conflicts."""
     d = replidict_dict
 
     def body(t):

@@ -202,11 +202,13 @@ WRONG_IN_VIEWS = {number for number, line in enumerate(TYPED_VIEWS.splitlines(),
 
 
 def test_mypy_infers_the_types_of_views(refused: set[tuple[str, int]]) -> None:
+    """For a program with typed views, mypy reports exactly the lines that are marked as wrong."""
     assert {line for program, line in refused if program == "views"} == WRONG_IN_VIEWS
 
 
 @pytest.mark.slow
 def test_pyright_infers_the_types_of_views(tmp_path: Path) -> None:
+    """For a program with typed views, pyright reports exactly the lines that are marked as wrong."""
     (tmp_path / "views.py").write_text(TYPED_VIEWS)
     pyright = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, str(tmp_path / "views.py")]
     offline = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # otherwise it looks for a newer release

@@ -27,11 +27,12 @@ def d(any_dict: Dict) -> Dict:
     return any_dict
 
 
-def rest(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:
+def available_changes(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:
+    """Read all changes that the watch has now, without waiting."""
     return list(iter(lambda: watch.next(0), None))
 
 
-def fold(state: dict[Any, Any], changes: list[Change[Any, Any]]) -> dict[Any, Any]:
+def apply_changes(state: dict[Any, Any], changes: list[Change[Any, Any]]) -> dict[Any, Any]:
     """Apply changes to a dict, and check their previous values."""
     for change in changes:
         if change.kind == "snapshot":
@@ -62,7 +63,7 @@ def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
         del d["b"]
         d.update({})
         d.clear()
-        seen = rest(watch)
+        seen = available_changes(watch)
     assert [(change.revision, change.kind) for change in seen] == [(number, "changes") for number in range(2, 11)]
     assert [tuple(event[:4] for event in change.events) for change in seen] == [
         (("set", "a", 1, None),),
@@ -81,22 +82,26 @@ def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
 def test_one_key_or_a_prefix(d: Dict) -> None:
     """A watch of a key or a prefix returns only the changes that it covers. Keys are equal if they are equal in a
     dict."""
-    with d.watch(1) as one, d.watch(prefix="a/") as some, d.watch(prefix="") as texts:
+    with d.watch(1) as key_watch, d.watch(prefix="a/") as prefix_watch, d.watch(prefix="") as string_watch:
         d[True] = "x"
         d.update({"a/1": 1, "b": 2, "a/2": 3, 1.0: "y"})
         del d[1]
-        assert [change.events for change in rest(one)] == [
+        assert [change.events for change in available_changes(key_watch)] == [
             (Event("set", True, "x", None, 1),),
             (Event("set", True, "y", "x", 2),),
             (Event("delete", True, None, "y", 3),),
         ]
-        assert [[event.key for event in change.events] for change in rest(some)] == [["a/1", "a/2"]]
-        assert [[event.key for event in change.events] for change in rest(texts)] == [["a/1", "b", "a/2"]]
+        assert [[event.key for event in change.events] for change in available_changes(prefix_watch)] == [
+            ["a/1", "a/2"]
+        ]
+        assert [[event.key for event in change.events] for change in available_changes(string_watch)] == [
+            ["a/1", "b", "a/2"]
+        ]
 
 
 def test_there_are_no_patterns(d: Dict) -> None:
-    """A key or a prefix that looks like a pattern causes a warning that names the prefix to use, unless there is such a
-    key."""
+    """If the argument of `watch` or `scan` looks like a pattern, such as "job/*", a warning names the prefix to use
+    instead. There is no warning if a key of that name exists."""
     d["job/1"] = 1
     with pytest.warns(UserWarning, match=r"write watch\(prefix='job/'\)") as warned:
         d.watch("job/*").close()
@@ -173,15 +178,15 @@ def test_a_snapshot_and_what_follows_have_no_gap(d: Dict) -> None:
     for thread in threads:
         thread.join()
     for watch in watches:
-        seen = rest(watch)
+        seen = available_changes(watch)
         assert [change.kind for change in seen] == ["snapshot"] + ["changes"] * (len(seen) - 1)
-        assert fold({}, seen) == d.snapshot()
+        assert apply_changes({}, seen) == d.snapshot()
         assert [change.revision for change in seen] == list(range(seen[0].revision, d.revision + 1))
         watch.close()
     with d.watch("both", snapshot=True) as watch:
-        assert rest(watch)[0].events[0][:3] == ("set", "both", d["both"])
+        assert available_changes(watch)[0].events[0][:3] == ("set", "both", d["both"])
     with d.watch("absent", snapshot=True) as watch:
-        assert rest(watch)[0].events == ()
+        assert available_changes(watch)[0].events == ()
 
 
 def test_closing_a_watch_ends_it(d: Dict) -> None:
@@ -225,19 +230,19 @@ def test_a_forgotten_watch_is_named_and_ends(d: Dict) -> None:
     """A watch that is dropped without being closed causes a `ResourceWarning` that names it, unless its dict is
     closed."""
     watch: Watch[Any, Any] = d.watch("settings")
-    gone = weakref.ref(watch)
+    reference = weakref.ref(watch)
     assert watch.next(0) is None
     with pytest.warns(ResourceWarning, match="'settings'.* was not closed"):
         del watch
     gc.collect()
-    assert gone() is None and d.status().watchers == 0
-    closed = d.watch()
-    closed.close()
-    of_closed = d.watch()
+    assert reference() is None and d.status().watchers == 0
+    closed_watch = d.watch()
+    closed_watch.close()
+    watch_of_closed_dict = d.watch()
     d.close()
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        del closed, of_closed
+        del closed_watch, watch_of_closed_dict
         gc.collect()
 
 
@@ -269,7 +274,7 @@ def test_a_forked_child_has_no_watch(d: Dict) -> None:
 def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:
     """If changes were dropped before a watch has read them, each read raises `HistoryLost`, which says where to
     continue. With `resync`, the watch returns a snapshot instead."""
-    with Dict(tmp_path, options=FORGETFUL) as d, d.watch() as plain, d.watch(resync=True) as again:
+    with Dict(tmp_path, options=FORGETFUL) as d, d.watch() as plain, d.watch(resync=True) as resyncing:
         for number in range(25):
             d[number % 4] = number
         for _ in range(2):
@@ -277,16 +282,16 @@ def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:
                 plain.next(0)
         assert (lost.value.oldest, lost.value.current) == (15, 25)
         assert isinstance(lost.value, LookupError)
-        with d.watch(after=lost.value.oldest) as later:
-            assert [change.revision for change in rest(later)] == list(range(16, 26))
+        with d.watch(after=lost.value.oldest) as resumed:
+            assert [change.revision for change in available_changes(resumed)] == list(range(16, 26))
         with pytest.raises(HistoryLost):
             d.watch(after=lost.value.oldest - 1)
-        changes = rest(again)
+        changes = available_changes(resyncing)
         assert [(change.revision, change.kind) for change in changes] == [(25, "snapshot")]
-        with d.watch(after=0, resync=True) as late:
-            assert fold({}, rest(late)) == fold({}, changes) == d.snapshot()
+        with d.watch(after=0, resync=True) as from_the_start:
+            assert apply_changes({}, available_changes(from_the_start)) == apply_changes({}, changes) == d.snapshot()
         d["more"] = 1
-        assert [change.revision for change in rest(again)] == [26]
+        assert [change.revision for change in available_changes(resyncing)] == [26]
 
 
 def test_a_revision_of_another_cluster(d: Dict) -> None:
@@ -303,7 +308,8 @@ def test_a_revision_of_another_cluster(d: Dict) -> None:
 
 
 def test_a_future_revision_is_refused_with_a_true_reason(d):
-    """The error names the revision that the cluster had when the watch began, even if it has caught up since."""
+    """A watch that begins after a future revision raises `HistoryLost`. The error names the revision that the cluster
+    had when the watch began, even if the cluster has caught up since."""
     reached = d.set("a", 0)
     with d.watch(after=reached + 2) as watch:
         wait_until(lambda: watch._reader._reached is not None, "the node has confirmed its revision")
@@ -319,7 +325,7 @@ def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
         revision = d.set("k", 4)
     with ReplicatedDict[Any, Any](tmp_path / "d") as d, d.watch(after=revision) as watch:
         d["k"] = 5
-        assert [change.events[0][:4] for change in rest(watch)] == [("set", "k", 5, 4)]
+        assert [change.events[0][:4] for change in available_changes(watch)] == [("set", "k", 5, 4)]
 
 
 def test_values_are_decoded_by_the_reader(tmp_path: Path) -> None:
@@ -340,21 +346,25 @@ def test_values_are_decoded_by_the_reader(tmp_path: Path) -> None:
             return [data.decode()]
 
     codec = Codec()
-    with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec) as d, d.watch() as one, d.watch() as two:
+    with (
+        ReplicatedDict[Any, Any](tmp_path / "d", codec=codec) as d,
+        d.watch() as first_watch,
+        d.watch() as second_watch,
+    ):
         d["k"] = "x"
         codec.broken = True
         with pytest.raises(EncodingError):
-            one.next(0)
+            first_watch.next(0)
         codec.broken = False
-        values = [change.events[0].value for watch in (one, two) if (change := watch.next(0))]
+        values = [change.events[0].value for watch in (first_watch, second_watch) if (change := watch.next(0))]
         assert values == [["x"], ["x"]] and values[0] is not values[1]
         assert set(decoded) == {threading.current_thread()}
 
 
 @pytest.mark.parametrize("key", [ANY, "k0"], ids=["all", "one key"])
 def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) -> None:
-    """If changes are dropped before a watch has returned its snapshot, it then raises `HistoryLost`, and does not skip
-    them."""
+    """If the history drops changes before a watch's initial snapshot has been read, the watch returns the snapshot and
+    then raises `HistoryLost`, instead of skipping those changes."""
     with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
         d["k0"] = 0
         with d.watch(key, snapshot=True) as watch:
@@ -367,7 +377,7 @@ def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) ->
 
 
 def test_a_snapshot_counts_once_it_is_returned(tmp_path: Path) -> None:
-    """The `revision` of a watch does not include the first snapshot until this has been returned."""
+    """The `revision` of a watch advances to that of its initial snapshot only when the snapshot has been read."""
     with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
         for number in range(25):
             d["k"] = number

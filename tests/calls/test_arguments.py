@@ -33,6 +33,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 @pytest.fixture
 def used(tmp_path: Path) -> Path:
+    """The directory of a closed dict that contains one key."""
     path = tmp_path / "used"
     with ReplicatedDict[str, int](path) as d:
         d["a"] = 1
@@ -155,9 +156,9 @@ def test_in_use_by_this_process(used: Path) -> None:
     link = used.parent / "link"
     link.symlink_to(used)
     with ReplicatedDict[str, int](used) as d:
-        for again in (used, used.parent / "." / used.name, str(used), link):
+        for same_directory in (used, used.parent / "." / used.name, str(used), link):
             with pytest.raises(StorageError, match="in use"):
-                ReplicatedDict[Any, Any](again)
+                ReplicatedDict[Any, Any](same_directory)
         d["b"] = 2
     with ReplicatedDict[str, int](used) as d:
         assert d == {"a": 1, "b": 2}
@@ -207,16 +208,17 @@ def test_all_founders_may_be_given_the_same_list(tmp_path: Path) -> None:
     first, second = (address.replace("127.0.0.1", "localhost") for address in free_addresses(2))
     everybody = [first, second.replace("localhost", "LOCALHOST.")]
     with (
-        ReplicatedDict[Any, Any](tmp_path / "1", address=first, peers=(each for each in everybody)) as one,
-        ReplicatedDict[Any, Any](tmp_path / "2", address=second, peers=set(everybody)) as two,
+        ReplicatedDict[Any, Any](tmp_path / "1", address=first, peers=(each for each in everybody)) as first_node,
+        ReplicatedDict[Any, Any](tmp_path / "2", address=second, peers=set(everybody)) as second_node,
     ):
-        one["k"] = 1
-        assert two.get("k", linearizable=True) == 1
-        assert {each.address for each in two.members()} == {first, second}
+        first_node["k"] = 1
+        assert second_node.get("k", linearizable=True) == 1
+        assert {each.address for each in second_node.members()} == {first, second}
 
 
 def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With `listen=`, the node listens there, and `address=` is only its name. If it can't, the error says why."""
+    """With `listen=`, the node listens there, and `address=` is only its name. If a node can't listen, the error says
+    why."""
     address, listen = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path, address=address, listen=listen) as d:
         assert d.status().address == address
@@ -254,7 +256,7 @@ def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path
 
 
 def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Once a cluster is founded, another `peers=` is only logged, and the stored members are used."""
+    """Once a cluster exists, a different `peers=` is logged and ignored, and the stored members are used."""
     with cluster(tmp_path, 2) as nodes:
         before = nodes[0].status()
     with ReplicatedDict[Any, Any](tmp_path / "n0", address=before.address, peers=free_addresses(1)) as d:
@@ -263,7 +265,7 @@ def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_other_founders_are_another_cluster() -> None:
-    """Nodes that were given different lists of founders belong to different clusters."""
+    """The cluster ID depends on the set of initial members, but not on their order."""
     founders = ["n1:1", "n2:1"]
     cluster_id = founded_by(founders).cluster_id
     assert cluster_id == founded_by(reversed(founders)).cluster_id
@@ -271,7 +273,8 @@ def test_other_founders_are_another_cluster() -> None:
 
 
 def test_an_address_is_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Passing an address as the directory creates a directory of that name, and warns."""
+    """Passing an address such as "localhost:7000" as the directory gives a warning, unless a directory of that name
+    exists."""
     monkeypatch.chdir(tmp_path)
     plain: type[ReplicatedDict[Any, Any]] = ReplicatedDict  # `ReplicatedDict[...]()` is called by `typing`
     with pytest.warns(
@@ -301,7 +304,7 @@ OVERSIZED = {
 
 @pytest.mark.parametrize("name", OVERSIZED)
 def test_gigabytes_are_refused_before_they_are_built(d, name):
-    """The call raises the usual error, having used a small part of the memory that the whole would take."""
+    """A write of about five gigabytes raises `EncodingError` before it has allocated 200 MiB, and stores nothing."""
     tracemalloc.start()
     try:
         with pytest.raises(EncodingError, match=r"max_(value|command)_bytes"):
@@ -314,7 +317,8 @@ def test_gigabytes_are_refused_before_they_are_built(d, name):
 
 
 def test_a_transaction_may_exceed_the_limit_until_its_body_ends(d):
-    """Writes that the body replaces or takes back don't count, however many there were."""
+    """Only a transaction's final writes count towards `max_command_bytes`, not those that its body has replaced or
+    deleted again."""
     with d.transaction() as t:
         t["draft"] = bytes(2**20)
         for _ in range(100):

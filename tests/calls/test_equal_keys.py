@@ -114,7 +114,8 @@ def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> N
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
 def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
-    """Methods that `dict` doesn't have find an equal key, too, unless they store one. The key doesn't change."""
+    """The methods that `dict` lacks, such as `replace`, `expire` and `watch`, also find a key by an equal one of
+    another type. The stored key keeps its type."""
     d.clear()
     revision = d.set(stored, 1)
     with d.watch(asked) as watch:
@@ -152,6 +153,7 @@ def test_what_stores_a_key_takes_no_other(d: ReplicatedDict[Any, Any], stored: A
         lambda: d.set(asked, 1), lambda: d.update({asked: 1}), lambda: d.add(asked, 1),
         lambda: d.setdefault(asked, 1), lambda: d.increment(asked),
     ]  # fmt: skip
+    # First in an empty dict, and then with the equal key present.
     for _ in range(2):
         for call in calls:
             with pytest.raises(EncodingError):

@@ -43,8 +43,8 @@ def d(dict_of_module):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("first", range(0, 600, 200))
 def test_no_value_changes_silently(replidict_dict, first):
-    """A write warns if, and only if, its value changes. `exact=False` stores the same, and `exact=True` never changes a
-    value."""
+    """For random classes and values, a typed write warns if and only if the value would be read back changed.
+    `exact=False` stores the same without a warning, and `exact=True` either keeps the value or refuses it."""
     d = replidict_dict
     seen = Counter()
     for seed in range(first, first + 200):
@@ -78,6 +78,8 @@ PAYMENT = Payment(account="123456789012", pin="1234")
 
 
 def test_a_warning_names_the_field_and_the_argument_once(d):
+    """If fields of a model would be read back changed, each field gets one warning, which names it and suggests
+    `exact=True`. The warning doesn't show the value."""
     with pytest.warns(UserWarning, match="exact=True") as caught:
         d.sub("a/", type=list[Payment])["k"] = [PAYMENT, PAYMENT]
     d.sub("b/", type=Payment)["k"] = PAYMENT
@@ -87,7 +89,8 @@ def test_a_warning_names_the_field_and_the_argument_once(d):
 
 
 def test_exact_stores_a_fields_own_value(d):
-    """The other fields keep their serializers. Derived views, queues and streams inherit the argument."""
+    """With `exact=True`, a field whose serializer would lose data is stored with its own value. Other fields keep their
+    serializers. Sub-dicts, queues and streams inherit the option."""
     payments = d.sub("p/", exact=True).sub("new/", type=Payment)
     payments["set"] = PAYMENT
     payments.transact(lambda t: t.sub("in/").set("transaction", PAYMENT))
@@ -123,6 +126,9 @@ def test_exact_refuses_what_can_not_be_read_back(d, kind, value, text):
 
 
 def test_a_relationship_of_sqlmodel_is_not_lost_silently(d):
+    """With `exact=True`, writing a SQLModel object whose relationship is set raises an error, because it would be
+    lost."""
+
     class Hero(BaseModel):
         """SQLModel keeps a relationship that is set or loaded in the instance, but not as a field."""
 
@@ -147,6 +153,8 @@ class Tidy(BaseModel):
 
 @pytest.mark.parametrize("exact", [None, True])
 def test_coercion_and_tidying_pass(d, exact):
+    """A value that is only normalized by the model's own validators and type coercion is stored without a warning or an
+    error."""
     view = d.sub("v/", type=Tidy, exact=exact)
     view["k"] = Tidy.model_construct(email="Ann@Example.com", tags=["b", "a", "b"], scores=[1], role="Guest")
     assert view["k"] == Tidy(email="ann@example.com", tags=["a", "b"], scores=(1.0,), folder=Path("/srv"))
@@ -181,6 +189,8 @@ class Upload(msgspec.Struct):
     ],
 )
 def test_enum_tags_zones_and_paths_are_stored(d, kind, value):
+    """Values with enum tags, time zones, paths and URLs are read back unchanged. Stored data that doesn't fit the type
+    raises `DecodingError`."""
     view = d.sub("v/", type=kind)
     view["k"] = value
     assert view["k"] == value

@@ -120,7 +120,8 @@ def warnings_of(statement, d, mode="exec"):
 
 @pytest.mark.parametrize("mode", ["exec", "single", "function"])
 def test_which_statements_get_a_warning(d, mode):
-    """The same holds in a transaction."""
+    """Each statement in `LOST` changes a temporary copy of a value, and gets one `LostChangeWarning`. No statement in
+    `KEPT` gets one. The same holds in a transaction."""
     for statement in LOST + KEPT:
         d.update(VALUES)
         direct = warnings_of(statement, d, mode)
@@ -133,7 +134,8 @@ def test_which_statements_get_a_warning(d, mode):
 
 
 def test_every_way_to_read(any_dict):
-    """Sub-dicts and coroutines get the warning too, with any copy."""
+    """Changing a value right after reading it gives a warning that recommends `edit`, also on a sub-dict and in a
+    coroutine. Assigning the value to a variable first gives none."""
     any_dict.update({"a/list": [], "b/list": []})
     for prefix in ("a/", "b/"):
         for read in [
@@ -173,7 +175,8 @@ class Pickles:
 
 
 def test_objects(d, tmp_path):
-    """Their attributes count as their parts, with `type=` and with a custom codec. Their own methods don't."""
+    """Changing an attribute of an object that was just read gives a warning, with `type=` and with a custom codec.
+    Calling the object's own methods, or using its properties, gives none."""
     with ReplicatedDict(tmp_path / "pickles", codec=Pickles(), options=QUICK, timeout=60) as pickles:
         for view in (d.sub("baskets/", type=Basket), pickles):
             view["a"] = Basket()
@@ -184,7 +187,8 @@ def test_objects(d, tmp_path):
 
 
 def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
-    """It is code that works as it stands, for a sub-dict and a view with a type too."""
+    """The `edit` statement that a `LostChangeWarning` recommends works when copied: it stores the change and keeps the
+    ttl, also for a sub-dict and a typed view."""
     d.set("a/tags", {"tags": []}, ttl=3600)
     for view, key, change in [
         (d, "a/tags", "['tags'].append('x')"),
@@ -198,7 +202,8 @@ def test_the_advice_stores_the_change_and_keeps_the_ttl(d):
 
 
 def test_the_advice_keeps_the_options_of_a_view(d):
-    """Without them, the edit would drop the fields that the class doesn't know."""
+    """The `edit` statement that a warning recommends includes the view's `exact=` and `keep_unknown=`. Otherwise it
+    would drop the fields that the class doesn't know."""
     d["a/tags"] = {"tags": [], "newer": 1}
     [warning] = warnings_of("d['tags'].tags.append('x')", d.sub("a/", type=Account, exact=True, keep_unknown=True))
     advice = str(warning.message).split("`")[1]
@@ -207,7 +212,8 @@ def test_the_advice_keeps_the_options_of_a_view(d):
 
 
 def test_as_an_error_it_is_raised_every_time(d):
-    """The read doesn't take it for a failure to decode."""
+    """If warnings are errors, each lost change raises `LostChangeWarning`, not only the first, and the read doesn't
+    turn it into a `DecodingError`."""
     for _ in range(2):
         with warnings.catch_warnings(action="error"), pytest.raises(LostChangeWarning):
             d["list"].append(1)
@@ -216,7 +222,8 @@ def test_as_an_error_it_is_raised_every_time(d):
 
 
 def test_an_update_that_overwrites_another_one(any_dict):
-    """It gets a warning, and has the effect that it always had. One that nobody disturbs gets none."""
+    """If another write comes between the read and the write of `d[key] += 1`, it is overwritten, and a warning
+    recommends `increment`. Without a write in between, there is no warning."""
     d = any_dict.sub("a/")
     d["n"] = 0
     assert not warnings_of("d['n'] += 1; d['n'] += 1; d['n'] = d['n'] + d.increment('n')", d)
@@ -226,19 +233,21 @@ def test_an_update_that_overwrites_another_one(any_dict):
 
 
 def test_an_update_that_has_failed_is_forgotten(tmp_path):
-    """Its revision says nothing about a later run of the statement, whose read is no longer checked."""
+    """If `d[key] += x` fails between its read and its write, the revision that it has read is forgotten. A later run of
+    the same statement must not get a false warning from it."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d, warnings.catch_warnings(action="error"):
         d["n"] = 0
         for amount in ("one", 1):
             with suppress(TypeError):
                 d["n"] += amount
             d.increment("n")
+            # Only the first 100,000 reads are checked, so the second run's read records no revision.
             assert all(d["n"] for _ in range(100_000))
         assert d["n"] == 3
 
 
 def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
-    """It may mean something else there."""
+    """`d[key] += 1` doesn't call `replace` on a subclass, which may have overridden it to mean something else."""
 
     class Settings(ReplicatedDict):
         def replace(self, mapping):
@@ -251,7 +260,8 @@ def test_an_update_does_not_call_the_replace_of_a_subclass(tmp_path):
 
 
 def test_a_read_through_super_is_checked(tmp_path):
-    """Python 3.12 has an instruction of its own for that."""
+    """Changing the result of `super().get(...)` in a subclass gives a warning, too. Since Python 3.12, such a call has
+    its own bytecode instruction."""
 
     class Carts(ReplicatedDict):
         def add_tea(self):
@@ -264,20 +274,20 @@ def test_a_read_through_super_is_checked(tmp_path):
 
 
 def test_a_read_needs_no_python_caller(d):
-    """A thread of an extension module has none. Nor has this one, which only runs built-in functions."""
+    """A read works in a thread without any Python frame, where the check for lost changes has no caller to inspect."""
     found = []
     _thread.start_new_thread(found.extend, (map(d.__getitem__, ["n"]),))
     wait_until(lambda: found == [1], "the thread has read the key", 10)
 
 
 def test_a_loop_gets_one_message(d):
-    """Python shows each message once, so it must not differ from key to key."""
+    """A loop that loses a change for each of three keys gets only one warning."""
     assert len(warnings_of("for key in ('list', 'set', 'dict'): d[key].clear()", d)) == 1
 
 
 @pytest.mark.parametrize("key", ["list", "n"])
 def test_only_the_first_reads_are_checked(d, key):
-    """The views of a dict share that number."""
+    """Only the first 100,000 reads of a dict are checked for lost changes. A dict and its views share that count."""
     d["a/list"] = []
     for _ in range(100_000 - 1):
         d[key]
@@ -313,7 +323,8 @@ def suspects_in(code):
 
 
 def test_the_bytecode_check_agrees_with_the_syntax_of_the_standard_library():
-    """Whatever it takes for a changed value is one. REPLIDICT_STDLIB='**/*.py' searches all modules."""
+    """In modules of the standard library, every expression that the bytecode check suspects of being changed is also
+    changed according to the syntax tree. REPLIDICT_STDLIB='**/*.py' checks all modules."""
     suspects = 0
     for path in Path(ast.__file__).parent.glob(os.environ.get("REPLIDICT_STDLIB", "[cd]*.py")):
         try:

@@ -63,10 +63,10 @@ def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     yield lambda: d.lock("shared", shared=odd).acquire(False)
     yield lambda: d.semaphore(odd, 1).acquire(False)
     yield lambda: d.semaphore("some", odd).acquire(False)
-    yield lambda: _in_turn(lock, odd)
-    yield lambda: _in_turn(lock, False, odd)
-    yield lambda: _in_turn(permits, odd)
-    yield lambda: _in_turn(permits, False, odd)
+    yield lambda: _acquire_and_release(lock, odd)
+    yield lambda: _acquire_and_release(lock, False, odd)
+    yield lambda: _acquire_and_release(permits, odd)
+    yield lambda: _acquire_and_release(permits, False, odd)
     yield lambda: permits.release(odd)
     yield lambda: asyncio.run(_acquire(d, odd))
     yield lambda: d.break_lock(odd, token=1)
@@ -97,7 +97,7 @@ def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     yield lambda: d.queue("q/").scan(after=odd, limit=odd)
 
 
-def _in_turn(lock: Lock | Semaphore, *arguments: Any) -> None:
+def _acquire_and_release(lock: Lock | Semaphore, *arguments: Any) -> None:
     if lock.acquire(*arguments):
         lock.release()
 
@@ -110,8 +110,8 @@ async def _acquire(d: Dict, odd: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
 def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -> None:
-    """Whatever the argument is, the call either works or is refused with a short error. The node goes on, and opens
-    again."""
+    """Whatever odd argument a public call gets, it either works or raises a short error. The node keeps running, and
+    its directory can be reopened."""
     with alone(tmp_path / "d", kind, options=QUICK, timeout=10) as d:
         for odd in ODD:
             for number, call in enumerate(calls(d, odd)):
@@ -124,8 +124,8 @@ def test_no_argument_stops_a_node_or_spoils_its_log(tmp_path: Path, kind: str) -
                 assert d.status().role != "stopped", (number, type(odd), refusal)
         d["still"] = "there"
         address = d.status().address
-    with ReplicatedDict[str, str](tmp_path / "d", address=address) as again:
-        assert again["still"] == "there"
+    with ReplicatedDict[str, str](tmp_path / "d", address=address) as reopened:
+        assert reopened["still"] == "there"
 
 
 def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
@@ -138,7 +138,8 @@ def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
 
 
 def test_names_of_enums_and_numbers_for_truth(d: Dict) -> None:
-    """`acquire(0)` and names from a `StrEnum` work, because many programs use them."""
+    """Numbers work in place of booleans, as in `acquire(0)`, and enums and subclasses work in place of `str` and
+    `int`."""
     lock = d.lock(Name.REPORT)
     other = d.lock("report")
     assert lock.acquire(1)  # type: ignore[arg-type]
@@ -184,18 +185,18 @@ def test_functions_that_could_not_be_called_are_refused(d: Dict) -> None:
 
 
 def test_a_coroutine_from_a_plain_function_has_not_run(d: Dict) -> None:
-    """If a function returns a coroutine or a generator, its body has not run. That is an error, and nothing is
-    written."""
+    """If the function of `transact` or `run_as_leader` returns a coroutine or a generator, whose body has not run, that
+    is an error, and nothing is written."""
 
     async def write(t: Any) -> None:
         t["ran"] = True
 
-    def both(t: Any) -> Any:
+    def write_and_return_coroutine(t: Any) -> Any:
         t["half"] = True
         return write(t)
 
     with pytest.raises(TypeError, match=r"has not run: use `await d.aio.transact"):
-        d.transact(both)
+        d.transact(write_and_return_coroutine)
     candidate = d.run_as_leader("work", lambda held: write({}))
     wait_until(lambda: candidate.error is not None, "the work has failed")
     assert "d.aio.run_as_leader" in str(candidate.error)
@@ -225,7 +226,7 @@ def test_functions_of_which_a_call_runs_nothing(d: Dict) -> None:
         async def __call__(self, given: Any = None) -> None:
             d["ran"] = True
 
-    async def both(given: Any = None) -> AsyncIterator[None]:
+    async def async_generator(given: Any = None) -> AsyncIterator[None]:
         d["ran"] = True
         yield
 
@@ -236,19 +237,19 @@ def test_functions_of_which_a_call_runs_nothing(d: Dict) -> None:
             d.aio.run_as_leader("work", function)
 
     with d.lock("held") as held:
-        takers: dict[str, Callable[[Any], object]] = {
+        methods: dict[str, Callable[[Any], object]] = {
             "transact": d.transact,
             "run_as_leader": lambda function: d.run_as_leader("work", function),
             "on_stop": d.on_stop,
             "on_lost": held.on_lost,
         }
-        for name, take in takers.items():
-            for function in (generator, coroutine, Called(), both):
+        for name, method in methods.items():
+            for function in (generator, coroutine, Called(), async_generator):
                 with pytest.raises(TypeError, match=rf"{name}\(\) calls"):
-                    take(function)
+                    method(function)
             with pytest.raises(ValueError, match="needs a function, not 5"):
-                take(5)
-    for not_for_coroutines in (generator, both):
+                method(5)
+    for not_for_coroutines in (generator, async_generator):
         asyncio.run(main(not_for_coroutines))
     assert not d
 
@@ -264,6 +265,7 @@ def test_options_are_not_attributes(d: Dict) -> None:
         for each in (d, d.aio, d.sub("a/")):
             with pytest.warns(UserWarning, match=f"{name}= is an argument of ReplicatedDict"):
                 setattr(each, name, 5)
+    # Neither of these assignments may warn. Warnings are errors in the tests.
     settings = Settings.__new__(Settings)
     settings.timeout = 5  # type: ignore[attr-defined]
     d.label = "jobs"  # type: ignore[attr-defined]

@@ -56,6 +56,8 @@ def d(dict_of_module):
 
 @pytest.mark.parametrize("write", WRITES)
 def test_every_write_keeps_drops_or_warns(any_dict, write):
+    """When a typed write replaces a record with a field that the class doesn't know, `keep_unknown=True` keeps the
+    field and `False` drops it. By default it is dropped, with a warning the first time."""
     for keep_unknown in (True, False, None, None):
         any_dict["orders/new/k"] = STORED
         view = any_dict.sub("orders/", type=Order, keep_unknown=keep_unknown).sub("new/")
@@ -66,13 +68,14 @@ def test_every_write_keeps_drops_or_warns(any_dict, write):
             warnings.simplefilter("always")
             WRITES[write](view)
         assert any_dict["orders/new/k"] == (STORED if keep_unknown else {"lines": []}) | {"paid": True}
-        told = [str(each.message) for each in caught]
-        assert len(told) == (keep_unknown is None and is_first)
-        assert all("'gift', which Order doesn't know. Pass keep_unknown=True" in text for text in told)
+        messages = [str(each.message) for each in caught]
+        assert len(messages) == (keep_unknown is None and is_first)
+        assert all("'gift', which Order doesn't know. Pass keep_unknown=True" in text for text in messages)
     any_dict._core.keyspace.warned.clear()
 
 
 def test_a_condition_that_fails_stores_nothing(d):
+    """With `keep_unknown=True`, a conditional write whose condition is false changes nothing."""
     revision = d.set("orders/k", STORED)
     view = d.sub("orders/", type=Order, keep_unknown=True)
     assert not view.replace("k", PAID, revision=revision + 1) and view.set_if("k", PAID, revision=None) is None
@@ -81,6 +84,9 @@ def test_a_condition_that_fails_stores_nothing(d):
 
 
 def test_only_keeping_makes_a_write_conflict(d):
+    """With `keep_unknown=True`, a write in a transaction also reads the stored record, so it conflicts with another
+    write of that key. Without the option, it doesn't."""
+
     def write(keep_unknown):
         with d.transaction() as t:
             t.sub("orders/", type=Order, keep_unknown=keep_unknown)["k"] = PAID
@@ -222,6 +228,8 @@ OUT = event("logout", color="blue")
 )
 @pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected):
+    """With `keep_unknown=True`, fields that the class doesn't know stay with the nested object that had them, even if a
+    list is reordered or its items are edited, added or removed."""
     d["v/k"] = stored
     view = d.sub("v/", type=kind, keep_unknown=True)
     view["k"] = value
@@ -244,6 +252,8 @@ def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected)
     ],
 )
 def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, stored, value):
+    """With `keep_unknown=True`, a write is refused if it can't tell which item of the new list should get an unknown
+    field. The stored value stays as it was."""
     d["v/k"] = stored
     with pytest.raises(EncodingError, match=r"'v/k'.*which item of the list has the field 'color'"):
         d.sub("v/", type=kind, keep_unknown=True)["k"] = value
@@ -251,8 +261,8 @@ def test_a_write_is_refused_if_it_is_unclear_which_item_has_the_fields(d, kind, 
 
 
 def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
-    """Each item has its name in a field that `Line` doesn't know. Only an edit that both takes a name away and brings
-    a new one may be refused."""
+    """With `keep_unknown=True`, random edits of a list leave each unknown field ("owner") with its own item. Only an
+    edit that both removes one name and adds another may be refused."""
     d = replidict_dict
     rng = random.Random(0)
     view = d.sub("v/", type=list[Line], keep_unknown=True)
@@ -274,6 +284,8 @@ def test_no_edit_of_a_list_loses_or_moves_a_field(replidict_dict):
 
 
 def test_the_neighbors_of_an_alias_path_are_kept(d):
+    """If a field is read from a nested dict through an `AliasPath`, `keep_unknown=True` keeps the other keys of that
+    nested dict."""
     d["v/k"] = {"address": {"city": "Bern", "street": "Marktgasse"}}
     d["v/alone"] = {"address": {"city": "Bern"}}
     view = d.sub("v/", type=Flat, keep_unknown=True)
@@ -302,7 +314,8 @@ MOVES = {
 
 @pytest.mark.parametrize("move", MOVES)
 def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
-    """A new record is not, nor one whose unknown field has changed since it was read."""
+    """With `keep_unknown=True`, storing a record that was read under another key, or after removing it, warns that its
+    unknown field is lost. Writing it back in place, or writing a new record, gives no warning."""
     d._core.keyspace.warned.clear()
     d = d.sub(f"{move}/")
     d.update({"v/k": line("tea", color="red"), "v/other": B})
@@ -316,7 +329,8 @@ def test_a_record_that_is_not_written_back_in_place_is_warned_of(d, move):
 
 
 def test_a_copy_of_a_record_of_small_numbers_is_warned_of(replidict_dict):
-    """Python shares such values, so their identity says nothing."""
+    """Storing a changed copy of a record under another key warns that its unknown field is lost, even if the record has
+    only small values such as 1. Python shares those objects, so their identity proves nothing."""
     replidict_dict["v/k"] = A
     view = replidict_dict.sub("v/", type=Line, keep_unknown=True)
     with pytest.warns(UserWarning, match="'color'"):
@@ -324,7 +338,8 @@ def test_a_copy_of_a_record_of_small_numbers_is_warned_of(replidict_dict):
 
 
 def test_an_object_that_moves_within_its_record_is_warned_of(replidict_dict):
-    """One that is removed is not."""
+    """Moving an object to another list of the same record warns that its unknown field is lost. Removing the object
+    gives no warning."""
     replidict_dict["v/k"] = {"todo": [A, line("b", color="red")], "done": []}
     view = replidict_dict.sub("v/", type=dict[str, list[Line]], keep_unknown=True)
     view["k"] = {"todo": view["k"]["todo"][:1], "done": []}
@@ -333,7 +348,8 @@ def test_an_object_that_moves_within_its_record_is_warned_of(replidict_dict):
 
 
 def test_a_union_without_tags_is_warned_of(replidict_dict):
-    """An old version would read a new member as an old one, if it has that one's fields."""
+    """A union of classes without tags gives a warning, unless `exact=False` is passed. An old version of the program
+    could read a new class's data as an old class."""
     for kind in (Point | Task, list[Annotated[Card | Cash, "paid"] | Task]):
         replidict_dict.queue("q/", type=kind, exact=False)
         with pytest.warns(UserWarning, match="has no tag"):
@@ -341,6 +357,9 @@ def test_a_union_without_tags_is_warned_of(replidict_dict):
 
 
 def test_an_extra_key_does_not_replace_a_field(d):
+    """A write is refused if a model's extra key has the name of one of its fields, because it would replace that
+    field."""
+
     class Event(BaseModel, extra="allow"):
         id: str = Field(alias="_id")
 
@@ -359,6 +378,7 @@ def test_a_registration_keeps_unknown_fields(d):
 
 @pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
+    """A write that removes only items or fields which the class knows gives no warning about unknown fields."""
     for kind, first, second in [
         (dict[str, Line], {"x": Line("a")}, {}),
         (list[Login], [Login("a"), Login("b")], [Login("c")]),
@@ -382,7 +402,8 @@ def test_a_class_that_forbids_unknown_fields_can_not_keep_them(d):
 
 
 def test_two_versions_update_the_same_record_at_once():
-    """Each version counts in a field that the other doesn't know, with plain writes on different nodes."""
+    """Two versions of a class each increment a field that the other doesn't know, in the same record and on different
+    nodes. With `keep_unknown=True`, no increment is lost."""
     versions = [msgspec.defstruct("Counts", [(name, int, 0)]) for name in ("old", "new")]
 
     def count(node, kind):
@@ -396,6 +417,7 @@ def test_two_versions_update_the_same_record_at_once():
 
 
 def test_a_fields_own_name_beats_its_alias(d):
+    """If a stored record has a field under both its name and its alias, the value under the name is used."""
     labels = {"note": "a", "comment": "b"}
     d["v/k"] = [{"note": "old", "comment": "new", "labels": labels}, {"note": "only"}]
     d["v/invalid"] = [{"note": None, "comment": "new"}]
@@ -428,6 +450,8 @@ class AsStruct(msgspec.Struct, frozen=True):
 
 @pytest.mark.parametrize("kind", [AsDataclass, AsAttrs, AsModel, AsStruct])
 def test_compare_and_set_ignores_what_a_factory_has_filled_in(d, kind):
+    """If a stored record lacks a field with a default factory, `compare_and_set` ignores that field, because each read
+    generates another value. Once the field is stored, it is compared."""
     d["v/k"] = [{"count": 1}]
     view = d.sub("v/", type=list[kind])
     assert not view.compare_and_set("k", [kind(count=2)], [])
@@ -436,6 +460,8 @@ def test_compare_and_set_ignores_what_a_factory_has_filled_in(d, kind):
 
 
 def test_a_watch_that_resyncs_gets_past_a_repaired_value(any_dict):
+    """A typed watch raises `DecodingError` for a value that doesn't fit. With `resync=True`, it continues with a
+    snapshot once that value has been replaced."""
     lines = any_dict.sub("lines/", type=Line)
     with lines.watch(resync=True) as watch:
         before = watch.revision

@@ -34,7 +34,8 @@ READS = {
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_dict, read):
-    """With a write between any two reads, the work still grows only with the number of reads."""
+    """Even with an unrelated write between any two reads of a transaction, the number of lookups grows only linearly
+    with the number of reads."""
     d = replidict_dict
     d.update({f"old/{number}": 0 for number in range(COUNT)})
     with (
@@ -51,6 +52,8 @@ def test_other_writes_do_not_make_a_transaction_check_its_reads_again(replidict_
 
 @pytest.mark.parametrize("read", [lambda t, key: t.get(key), lambda t, key: t.scan(key)], ids=["absent keys", "scans"])
 def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
+    """On a partial copy, unrelated writes don't make a transaction check all its earlier reads again: the number of
+    lookups grows only linearly with the number of reads."""
     with (
         alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d,
         mock.patch.object(KeyMap, "find", autospec=True, side_effect=KeyMap.find) as find,
@@ -64,7 +67,8 @@ def test_nor_do_they_for_the_copied_keys_of_a_partial_copy(tmp_path, read):
 
 
 def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict_of_module):
-    """It goes on seeing the state at which it began."""
+    """A transaction that only reads keeps seeing the state at which it began, even after a key that it has read is
+    changed."""
     d = emptied(dict_of_module)
     d.update({"a": 1, "b": 2, "c": 3, 4: 4, "e/1": 5})
     with d.transaction() as t:
@@ -76,6 +80,8 @@ def test_a_transaction_that_only_reads_outlives_changes_to_what_it_has_read(dict
 
 
 def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
+    """If a function of `transact` only reads, and the local copy was current, it is not run again although the key is
+    changed meanwhile."""
     d = replidict_dict
     d["a"] = 1
     assert d.transact(lambda t: (t["a"], meanwhile(d.increment, "a")), attempts=1) == (1, 2)
@@ -83,12 +89,12 @@ def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
 
 @pytest.mark.parametrize("history", [3, 10_000])
 def test_all_reads_are_from_one_state(tmp_path, history):
-    """Reads and other writes alternate at random. All that a body has seen was true at one revision, and it commits a
-    write only if that is still true. It makes no difference if the history has dropped some changes."""
+    """A transaction's reads alternate at random with other writes. Everything that it has read was true at one
+    revision, and it commits only if that is still true, even if the history has dropped some changes."""
     rng = random.Random(history)
     keys = [*(f"{group}/{number}" for group in range(20) for number in range(5)), *range(50)]
 
-    def look(m, what):
+    def read_from(m, what):
         return sorted((k, v) for k, v in m.items() if str(k).startswith(what)) if what in prefixes else m.get(what)
 
     prefixes = {f"{group}/" for group in range(20)}
@@ -106,12 +112,13 @@ def test_all_reads_are_from_one_state(tmp_path, history):
                         d.pop(rng.choice(keys), None)
                         states.append(d.snapshot())
                 t["run"] = run
-            fitting = [state for state in states if all(look(state, what) == found for what, found in seen)]
+            fitting = [state for state in states if all(read_from(state, what) == found for what, found in seen)]
             assert fitting and (d.get("run") != run or fitting[-1] is states[-1])
 
 
 def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp_path):
-    """The next run reads from a node that may lag behind, so a majority must have confirmed that node."""
+    """After a conflict, a client without a local copy runs `transact` again only once a majority has confirmed that its
+    node is current. If the majority is lost, it raises `ReadTimeout`."""
     with (
         cluster(tmp_path, 2, options=QUICK, timeout=60) as (node, other),
         opener_for(node, tmp_path / "n0", "connected-none", timeout=60)() as d,
@@ -132,7 +139,8 @@ def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp
 @pytest.mark.parametrize("read", [lambda t: t.get("e/2"), lambda t: t.scan("e/")], ids=["key", "scan"])
 @pytest.mark.parametrize("earlier", [0, 2 * FEW_KEYS])
 def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earlier):
-    """Keys are hidden before their `Tick` is committed. If a new leader lacks it, they return without any history."""
+    """Expired keys are hidden before their removal is committed, and reappear if a new leader lacks that entry. A
+    transaction that saw such a key as absent then conflicts."""
     d = replidict_dict
     d.update({"e/1": 1, "e/2": 2})
     machine = copy_of(d).machine
@@ -144,7 +152,8 @@ def test_expired_keys_that_come_back_count_as_changed(replidict_dict, read, earl
 
 
 def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(replidict_dict):
-    """The node's thread adds the pieces of a revision one by one."""
+    """The node adds the changes of one revision to its history piece by piece. A transaction that has seen only some of
+    them still notices that a key was removed in that revision."""
     d = replidict_dict
     d.update(a=1, b=2, c=3)
     history = copy_of(d).history
@@ -183,7 +192,8 @@ HARMLESS = {
 
 @pytest.mark.filterwarnings("error")
 def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_module):
-    """Others cause the conflicts here, so the call must go on."""
+    """If a body's direct write to the dict changes nothing, `transact` doesn't blame it for conflicts that other
+    writers cause. It retries without a warning, and commits."""
     d = emptied(dict_of_module)
 
     def body(t, write):
@@ -200,6 +210,8 @@ def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_modul
 
 @pytest.mark.parametrize("others", [0, MIRRORED_ENTRIES])
 def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
+    """On a partial copy, a transaction that has read many keys still notices when one of them is removed, even if many
+    other writes follow."""
     with alone(tmp_path / "d", "connected-part", options=QUICK, timeout=60) as d:
         d.update(a1=1, a2=2)
         with pytest.raises(TransactionConflict, match="'a1' changed"), d.transaction() as t:
@@ -211,7 +223,8 @@ def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
 
 @pytest.mark.parametrize(("earlier", "tries"), [(0, TRIES), (2 * FEW_KEYS, TRIES), (2 * FEW_KEYS, 0)])
 def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch, replidict_dict, tries, earlier):
-    """The removal of the flag becomes visible just after the status is read. Without tries, copies are compared."""
+    """A transaction has seen "flag" as absent. If the flag is then set, and removed again just after another key is
+    read, that read raises `Changed`. With `tries=0`, the check compares copies of the keys instead."""
     d = replidict_dict
     monkeypatch.setattr("replidict.calls.read_set.TRIES", tries)
     machine = copy_of(d).machine
@@ -234,7 +247,8 @@ def test_an_absent_key_that_comes_and_goes_during_a_read_is_noticed(monkeypatch,
 
 
 def test_a_scan_of_all_keys_that_shows_an_unfinished_entry_must_fit_the_earlier_reads(replidict_dict):
-    """Such a scan reports the revision before that entry."""
+    """A scan of all keys may show the effects of a log entry that is still being applied, but report the revision
+    before it. The transaction must still conflict if that contradicts an earlier read."""
     d = replidict_dict
     d.update(a=1, b=1)
     machine = copy_of(d).machine

@@ -17,7 +17,7 @@ from tests.support.internals import copy_of
 
 
 async def take_a_turn(d, read, seconds, timeout):
-    """Lose until it is this call's turn, and then stay in the body for some time."""
+    """Run a transaction that loses conflicts until it takes the lock on its keys, and then sleeps for `seconds`."""
     runs = []
 
     async def body(t):
@@ -36,7 +36,8 @@ async def until_locked(d):
 @pytest.mark.simulated
 @pytest.mark.parametrize("read", [lambda t: t.get("p/a"), lambda t: t.scan("p/")], ids=["key", "prefix"])
 def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
-    """They end for the same process and for others, although the body goes on."""
+    """If a transaction holds the lock on its keys and its body hangs, the lock is released at the transaction's
+    deadline. Waiting transactions on all three nodes then commit."""
     waited = []
 
     async def workload(d, node, random):
@@ -58,7 +59,8 @@ def test_the_locks_of_a_body_that_hangs_end_at_its_deadline(read):
 
 @pytest.mark.simulated
 def test_a_waiter_keeps_its_place_however_slow_those_before_it_are():
-    """Each call runs once without the lock and once with it, in the order of their arrival."""
+    """Transactions that wait for a key's lock keep their order, even if each holder takes longer than the lock's ttl.
+    Each runs once without the lock and once with it."""
     runs = []
 
     async def workload(d, node, random):
@@ -79,7 +81,8 @@ def test_a_waiter_keeps_its_place_however_slow_those_before_it_are():
 
 @pytest.mark.parametrize("step", ["join", "_ask"])
 def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_dict, step):
-    """The node's thread removes the call just before it joins a line, or requests the lock."""
+    """If a transaction's thread stalls past its deadline just before it queues for a lock or requests it, no request or
+    waiter is left behind."""
     copy = copy_of(replidict_dict)
     turns = Turns(ThreadWaiter(copy), copy.clock() + 3600)
     turns.wanted.add("replidict.transact a")
@@ -99,8 +102,9 @@ def test_a_thread_that_stalls_past_its_deadline_leaves_nothing_behind(replidict_
 
 @pytest.mark.simulated
 def test_a_call_that_loses_in_its_turn_does_not_deadlock():
-    """It has released "a" for its commit, but not "b", for which another call of its process waits. A call on another
-    node gets "a", and needs "b" too."""
+    """A transaction that holds the locks on "a" and "b" and still loses a conflict must not deadlock. It has released
+    "a" for its commit, and another call of its process waits for "b". A call on another node gets "a", and needs "b"
+    too."""
     finished = []
 
     async def workload(d, node, random):
@@ -140,7 +144,8 @@ SCANS = {
 @pytest.mark.simulated
 @pytest.mark.parametrize("read", SCANS.values(), ids=SCANS)
 def test_the_turn_of_a_scan_holds_up_only_transactions_that_write_there(read):
-    """That includes those that append to a stream there."""
+    """While a transaction holds the lock on a prefix that it has scanned, transactions that write a key or append to a
+    stream under that prefix wait. Other transactions don't."""
     waited = {}
 
     async def workload(d, node, random):
@@ -163,7 +168,8 @@ def test_the_turn_of_a_scan_holds_up_only_transactions_that_write_there(read):
 
 @pytest.mark.simulated
 def test_a_scan_waits_for_the_turn_of_a_transaction_over_the_whole_dict():
-    """It runs once more, instead of again and again."""
+    """While a transaction holds the lock on the whole dict, another one that scans a prefix and writes waits for it. It
+    runs exactly twice, instead of retrying again and again."""
     runs = []
 
     async def workload(d, node, random):

@@ -130,18 +130,20 @@ async def through_coroutines(a, kind, one):
 @given(data=st.data())
 @pytest.mark.filterwarnings("ignore:.*has no tag")
 def test_every_way_of_reading_returns_what_was_written(dict_of_module, name, data):
+    """A typed value is read back equal and with the same class through every method of dicts, transactions, queues,
+    streams and coroutines."""
     kind, values = KINDS[name]
-    one = data.draw(values)
-    other = data.draw(values)
+    value = data.draw(values)
+    other_value = data.draw(values)
     d = emptied(dict_of_module)
     view = d.sub("v/", type=kind)
     found = [
-        *through_a_dict(view, one, other),
-        *through_a_transaction(view, one),
-        *through_entries(d, kind, one),
-        *asyncio.run(through_coroutines(d.aio, kind, one)),
+        *through_a_dict(view, value, other_value),
+        *through_a_transaction(view, value),
+        *through_entries(d, kind, value),
+        *asyncio.run(through_coroutines(d.aio, kind, value)),
     ]
-    assert [(type(each), each) for each in found] == [(type(one), one)] * len(found)
+    assert [(type(each), each) for each in found] == [(type(value), value)] * len(found)
 
 
 @pytest.mark.mostly_slow
@@ -200,7 +202,8 @@ def test_plain_data_is_stored(d, value, stored):
     ],
 )
 def test_data_of_other_writers_is_read(d, stored, value):
-    """Missing fields get their defaults, unknown ones are ignored, and aliases and the text of JSON are understood."""
+    """A typed view reads data that another program has written. Missing fields get their defaults, unknown ones are
+    ignored, and aliases and JSON's strings for dates and the like are understood."""
     d["v/k"] = stored
     view = d.sub("v/", type=type(value), keep_unknown=False)
     assert view["k"] == value
@@ -254,6 +257,8 @@ def changed(value, **fields):
     ],
 )
 def test_a_value_that_does_not_fit_is_not_written(d, kind, value, text):
+    """Every kind of write raises an `EncodingError` for a value that doesn't fit the view's type. The error names the
+    key and the problem, and nothing is stored."""
     view = d.sub("v/", type=kind)
     for write in (view.set, view.add, view.submit, view.setdefault, lambda *pair: view.update([pair])):
         with pytest.raises(EncodingError) as refused:
@@ -279,6 +284,8 @@ def test_a_value_that_does_not_fit_is_not_written(d, kind, value, text):
     ],
 )
 def test_a_value_that_does_not_fit_is_not_read_or_removed(d, kind, stored, text):
+    """Reading or popping a stored value that doesn't fit the view's type raises a `DecodingError` that names the key
+    and the field. The value stays, and `delete` can still remove it."""
     d["v/k"] = stored
     view = d.sub("v/", type=kind)
     by_key = (view.__getitem__, view.get, view.versioned, view.pop, lambda key: d.transact(lambda t: t.sub(view)[key]))
@@ -297,7 +304,8 @@ def test_an_entry_that_does_not_fit_names_its_key(d):
 
 
 def test_any_error_of_a_validator_is_reported_as_ours(d):
-    """A `KeyError` would be mistaken for an absent key."""
+    """Any error of a pydantic validator is wrapped in an `EncodingError` or `DecodingError`. A bare `KeyError` would be
+    mistaken for a missing key."""
     view = d.sub("v/", type=Annotated[str, pydantic.AfterValidator({"known": "known"}.__getitem__)])
     with pytest.raises(EncodingError, match="KeyError"):
         view["k"] = "unknown"
@@ -334,6 +342,8 @@ def test_an_unsupported_type_is_refused_when_the_view_is_made(d, kind):
 
 @pytest.mark.parametrize("value", [ANN, Role.ADMIN, Point(1), Order(itemCount=1)])
 def test_an_untyped_dict_suggests_a_type(d, value):
+    """Storing an object of the program's own class without a typed view raises an error that suggests `type=`. The
+    error for using it as a key doesn't, because that wouldn't help."""
     with pytest.raises(EncodingError, match="type="):
         d["k"] = value
     with pytest.raises(EncodingError) as refused:
@@ -358,6 +368,8 @@ def test_a_view_inherits_the_type_unless_it_has_its_own(d):
 
 
 def test_a_sum_must_fit_the_type(d):
+    """On a typed view, `increment` refuses a result that violates the type's constraint, and leaves the key
+    unchanged."""
     stock = d.sub("stock/", type=Annotated[int, msgspec.Meta(ge=0)])
     assert stock.increment("k", 2, ttl=600) == 2
     assert stock.transact(lambda t: t.increment("k", -1)) == 1
@@ -368,6 +380,7 @@ def test_a_sum_must_fit_the_type(d):
 
 
 def test_a_number_is_converted_before_it_is_incremented(d):
+    """On a view with `type=Decimal`, `increment` converts a stored string to a `Decimal` before it adds."""
     prices = d.sub("prices/", type=Decimal)
     d.update({"prices/a": "1.5", "prices/b": "1.5"})
     with d.transaction() as t:
@@ -392,6 +405,8 @@ def test_a_custom_codec_gets_plain_data(tmp_path):
 
 
 def test_pydantic_is_optional():
+    """Converting dataclasses doesn't import pydantic. If a type needs pydantic and it is not installed, the error says
+    so."""
     program = """if True:
         import dataclasses, sys, typing
         from replidict.calls.typed.conversion import converter_for
@@ -430,6 +445,7 @@ def test_views_of_a_transaction_behave_as_dicts(whole, steps):
 
 
 def test_a_read_through_a_view_is_checked(d):
+    """A transaction conflicts if a key that it has read through `t.sub(...)` changes. The error names the full key."""
     with pytest.raises(TransactionConflict) as conflict, d.transaction() as t:
         assert "ann" not in t.sub("users/", type=User)
         t.sub("users/", type=User)["bob"] = BOB

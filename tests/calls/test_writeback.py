@@ -57,7 +57,8 @@ WAYS = [
 
 
 def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
-    """The warning comes first, so that as an error it prevents the commit."""
+    """If a transaction changes a value in place without storing it, `LostChangeWarning` comes before the commit, so as
+    an error it prevents the commit. `writeback=True` stores the change, and `False` drops it silently."""
     for way in WAYS:
         if way is pay_with_await and copy_of(any_dict).prefixes is not None:
             continue  # such a block can't read through the node
@@ -72,7 +73,8 @@ def test_half_of_a_payment_is_never_committed_in_silence(any_dict):
 
 
 def test_a_copy_that_is_used_gets_no_warning(d):
-    """Its key is assigned or deleted, or it is stored elsewhere or returned."""
+    """Changing a value in a transaction gives no warning if its key is then assigned or deleted, or if the value is
+    stored elsewhere, kept or returned. Warnings are errors in the tests."""
     kept = []
     uses = [
         lambda t, value: t.set("ann", value),
@@ -103,7 +105,7 @@ def test_a_copy_that_is_used_gets_no_warning(d):
 
 
 def test_a_loop_over_the_values_is_checked(d):
-    """The warning points at the program."""
+    """Changing the values that `t.scan` returns gives a `LostChangeWarning`, which points at the program's file."""
 
     def reset(t):
         for _, account in t.scan("a"):
@@ -115,7 +117,8 @@ def test_a_loop_over_the_values_is_checked(d):
 
 
 def test_an_assignment_before_the_read_stores_no_change(d):
-    """`setdefault` makes one. The warning also says what to do if the change is meant for the copy."""
+    """Changing the list that `t.setdefault` has stored gives a warning, because the change comes after the assignment.
+    The warning mentions `writeback=False` as the way to silence it."""
 
     def add(t):
         names = t.setdefault("names", [])
@@ -126,7 +129,8 @@ def test_an_assignment_before_the_read_stores_no_change(d):
 
 
 def test_every_read_gives_the_same_object(d):
-    """So does a read of what the body has assigned."""
+    """With `writeback=True`, every read of a key returns the same object, also for a value that the body has assigned.
+    Changes to these objects are stored."""
     d["a/list"] = []
     with d.transaction(writeback=True) as t:
         value = t["a/list"]
@@ -145,7 +149,7 @@ def test_every_read_gives_the_same_object(d):
 
 
 def test_only_changes_are_stored(d):
-    """They keep their ttl and their lease."""
+    """With `writeback=True`, only values that were changed are written, and their keys keep their ttl and lease."""
     with d.lease(ttl=600) as lease:
         d.set("leased", [], lease=lease)
         d.set("expiring", [], ttl=600)
@@ -161,7 +165,8 @@ def test_only_changes_are_stored(d):
 
 
 def test_a_deleted_key_stays_deleted(d):
-    """Even if a loop reads it afterwards."""
+    """With `writeback=True`, a key that the body has deleted stays deleted, even if a running loop then changes its
+    value."""
     d["bob"] = {}
     with d.transaction(writeback=True) as t:
         for key, account in t.items():
@@ -172,7 +177,8 @@ def test_a_deleted_key_stays_deleted(d):
 
 
 def test_a_loop_does_not_bring_back_a_replaced_value(d):
-    """It goes over the values from before the assignment."""
+    """With `writeback=True`, a loop over `t.values()` yields the values from before an assignment, but doesn't undo
+    it."""
     d["bob"] = {}
     with d.transaction(writeback=True) as t:
         for value in t.values():
@@ -182,7 +188,8 @@ def test_a_loop_does_not_bring_back_a_replaced_value(d):
 
 
 def test_a_retry_begins_with_new_objects(d):
-    """The change of the attempt that had a conflict is not repeated."""
+    """With `writeback=True`, a retry reads fresh values, so the change from the attempt that conflicted is not applied
+    twice."""
     conflicts = [d.submit]
 
     def body(t):
@@ -211,6 +218,8 @@ def reset_and_add_shipping(t, order):
 
 
 def run_twice(d, function, order):
+    """Call `function(t, order)` in a transaction with `writeback=True` whose first attempt conflicts."""
+
     def body(t):
         function(t, order)
         t["seen"] = t["takings"]
@@ -222,7 +231,8 @@ def run_twice(d, function, order):
 
 @pytest.mark.parametrize("function", [add_shipping, add_shipping_if_poor, lambda t, order: add_shipping(t, {**order})])
 def test_a_retry_does_not_store_what_an_earlier_run_has_changed_in_an_argument(d, function):
-    """That also holds for a part of the argument in a new object."""
+    """With `writeback=True`, `transact` raises an error if a retry assigns an argument, or a part of one, that the
+    earlier run has changed in place. Nothing is stored."""
     with pytest.raises(ReplidictError, match="'order' an object that its earlier run had changed"):
         run_twice(d, function, {"prices": [100]})
     assert "order" not in d
@@ -238,12 +248,16 @@ def test_a_retry_does_not_store_what_an_earlier_run_has_changed_in_an_argument(d
     ],
 )
 def test_a_retry_may_assign_what_no_earlier_run_has_left_changed(d, function):
-    """It may share parts that stay as they are."""
+    """With `writeback=True`, a retry may assign an argument if it copies or resets the parts that the earlier run has
+    changed. Unchanged parts may be shared."""
     run_twice(d, function, {"prices": [100], "tags": []})
     assert d["order"] == {"prices": [100, 5], "tags": []}
 
 
 def test_an_equal_value_under_another_key_does_not_hide_a_reused_part(d):
+    """With `writeback=True`, a retry that reuses a list which the earlier run has changed is refused, even if the run
+    had assigned an equal list to another key."""
+
     def function(t, tags):
         t["order"] = {"tags": tags}
         t["next order"] = {"tags": []}
@@ -266,12 +280,15 @@ def append_and_number(t, order):
 
 @pytest.mark.parametrize("function", [number_and_assign, append_and_number])
 def test_a_retry_may_change_an_argument_that_an_earlier_run_has_only_put_into_a_new_object(d, function):
+    """With `writeback=True`, a retry may change an argument that the earlier run has only put into a new list. The
+    retry's version is stored."""
     run_twice(d, function, {})
     assert d["orders"][0] == {"number": 1}
 
 
 def test_a_coroutine_that_runs_again_for_an_answer_does_not_change_its_argument_twice(tmp_path):
-    """Its earlier run was ended in the middle."""
+    """Without a local copy, `aio.transact` interrupts its function to fetch a key, and then runs it again. With
+    `writeback=True`, it raises an error if the interrupted run has changed an argument that is assigned again."""
     with alone(tmp_path / "d", "connected-none", options=QUICK, timeout=60) as d:
         call = d.aio.transact(lambda t, order: (add_shipping(t, order), t.get("k")), {"prices": []}, writeback=True)
         with pytest.raises(ReplidictError, match="earlier run had changed"):
@@ -280,11 +297,13 @@ def test_a_coroutine_that_runs_again_for_an_answer_does_not_change_its_argument_
 
 
 def test_a_change_that_cant_be_stored_fails_the_transaction(d):
-    """The error names the key."""
+    """With `writeback=True`, a change that can't be encoded fails the whole transaction, and the error names the
+    key."""
     with pytest.raises(EncodingError, match="'ann'"), d.transaction(writeback=True) as t:
         t["ann"]["balance"] = object()
         t["takings"] += 10
     assert d["takings"] == 0
+    # `writeback=` itself must be a boolean.
     with pytest.raises(ValueError, match="writeback='yes'"):
         d.transact(pay, writeback="yes")
 
@@ -296,7 +315,8 @@ class Account:
 
 
 def test_typed_views(d):
-    """A default factory makes no false change. A view with another type sees the changes so far."""
+    """On a typed view, a field that a default factory fills in doesn't count as a change, but setting an attribute
+    does. With `writeback=True`, a view with another type sees the changes made so far."""
     d["a/ann"] = {"balance": 50}
     accounts = d.sub("a/", type=Account)
     assert accounts.transact(lambda t: t["ann"].balance) == 50
@@ -310,7 +330,8 @@ def test_typed_views(d):
 
 
 def test_a_read_with_another_type_loses_no_change(d):
-    """If the objects of both types are changed, one would overwrite the other, so the transaction fails."""
+    """With `writeback=True`, a key may be read with two types if only one of the objects is changed. If both are
+    changed, one would overwrite the other, so the transaction fails."""
     accounts = d.sub("a/", type=Account)
     accounts["ann"] = Account(50)
 
@@ -349,7 +370,8 @@ class Pickles:
     ("salt", "make", "can_tell"), [(0, Plain, True), (8, lambda: Account(0), True), (8, Plain, False)]
 )
 def test_in_doubt_writeback_stores_and_the_default_is_silent(tmp_path, salt, make, can_tell):
-    """Either the codec's bytes or the class's `==` must show a change."""
+    """With a custom codec, a lost change gives a warning only if the codec's bytes or the class's `==` can prove it.
+    `writeback=True` stores the change in any case."""
 
     def change(t):
         value = t["k"]

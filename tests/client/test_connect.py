@@ -47,7 +47,7 @@ ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="needs fork, a n
 
 
 @contextmanager
-def single(path, address=None, **how):
+def single_node(path, address=None, **how):
     """Yield a node that is a cluster of its own, and its address."""
     address = address or free_addresses(1)[0]
     with ReplicatedDict(path, address=address, options=how.pop("options", QUICK), timeout=LONG, **how) as node:
@@ -58,7 +58,7 @@ def connect(addresses, **how):
     return ReplicatedDict.connect(addresses, **{"timeout": LONG, **how})
 
 
-def served_by(node):
+def clients_of_node(node):
     return list(runner_of(node)._connected._processes.values())
 
 
@@ -73,12 +73,13 @@ def sent(monkeypatch):
 
 @pytest.mark.parametrize("mode", ["plain", "secret", "tls"])
 def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mode, sent):
-    """It is not a member, and is sent neither the node's secret nor its settings."""
+    """A client of `connect` reads and writes the dict in each security mode, without becoming a member. The node never
+    sends it its secret, paths or settings, and forgets it after `close`."""
     how = given(mode, certificates)
-    own = {"tls": certificates.issue("laptop", "laptop.example")} if mode == "tls" else how
-    with single(tmp_path / "private-directory", **how) as (node, address):
+    client_credentials = {"tls": certificates.issue("laptop", "laptop.example")} if mode == "tls" else how
+    with single_node(tmp_path / "private-directory", **how) as (node, address):
         node["large"] = bytes(3_000_000)
-        with connect(address, **own) as d:
+        with connect(address, **client_credentials) as d:
             d["b"] = 2
             assert d.snapshot() == node.snapshot() and len(d) == 2
             assert [member.address for member in d.members()] == [address]
@@ -86,16 +87,17 @@ def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mod
             assert f"connected to {address}" in repr(d)
         with pytest.raises(ClosedError):
             d["b"]
-        wait_until(lambda: not served_by(node), "the node has forgotten the process")
+        wait_until(lambda: not clients_of_node(node), "the node has forgotten the process")
     secret = SECRET.encode() if isinstance(SECRET, str) else SECRET
     for private in (secret, b"good.pem", b"private-directory", b"election_timeout"):
         assert sent and not any(private in body for body in sent)
 
 
 def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
+    """`connect` with missing or wrong credentials raises `SecurityError`, and the node sends it no message."""
     with ExitStack() as stack:
-        _, by_secret = stack.enter_context(single(tmp_path / "secret", secret=SECRET))
-        _, by_tls = stack.enter_context(single(tmp_path / "tls", tls=certificates.good))
+        _, by_secret = stack.enter_context(single_node(tmp_path / "secret", secret=SECRET))
+        _, by_tls = stack.enter_context(single_node(tmp_path / "tls", tls=certificates.good))
         foreign = certificates.issue("foreign", "127.0.0.1", by=type(certificates.authority)())
         for address, how in [
             (by_secret, {}),
@@ -111,7 +113,9 @@ def test_wrong_credentials_get_nothing(tmp_path, certificates, sent):
 
 
 def test_a_process_cannot_make_the_node_write_a_file(tmp_path):
-    with single(tmp_path / "n") as (_, address), connect(address) as d:
+    """If a client of `connect` asks the node to write a backup file, the node closes the connection and writes
+    nothing."""
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
         link = link_of(copy_of(d))
         replies = []
         request = lambda number: msg.MakeBackup(number, str(tmp_path / "backup"))  # noqa: E731
@@ -127,13 +131,15 @@ def test_invalid_addresses(addresses):
 
 
 def test_errors_name_each_address():
-    one, two = free_addresses(2)
-    with pytest.raises(ReplidictError, match=f"within 0.5 s.*{one}: .*; {two}: "):
-        connect(f"{one}, {two}", timeout=0.5)
+    """If `connect` reaches no node, the error gives the reason for each address."""
+    first, second = free_addresses(2)
+    with pytest.raises(ReplidictError, match=f"within 0.5 s.*{first}: .*; {second}: "):
+        connect(f"{first}, {second}", timeout=0.5)
 
 
 def test_failover_to_members_that_it_has_learned(tmp_path):
-    """Locks and watches carry on, and a backup is written by the process itself."""
+    """When its node is closed, a client fails over to a member whose address it has learned from the cluster. Its lock
+    and its watch keep working, and it can write a backup to a local file."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as (first, second, _):
         addresses = [*free_addresses(1), first.status().address.replace("127.0.0.1", "localhost")]
         with connect(addresses, **credentials()) as d, d.watch() as watch, d.lock("job", ttl=LONG) as held:
@@ -142,14 +148,15 @@ def test_failover_to_members_that_it_has_learned(tmp_path):
             assert d.set("a", 2, fence=held) == 2
             assert [watch.next(LONG).events[0].value for _ in range(2)] == [1, 2]
             assert not second.lock("job").acquire(False)
-            made = d.backup(tmp_path / "backup")
-            assert (made.keys, made.revision, made.size) == (1, 2, made.path.stat().st_size)
+            backup = d.backup(tmp_path / "backup")
+            assert (backup.keys, backup.revision, backup.size) == (1, 2, backup.path.stat().st_size)
             with pytest.raises(FileExistsError):
                 d.backup(tmp_path / "backup")
 
 
 def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
-    """Its lock stays held."""
+    """A client with a token leaves its node while that node hangs, and returns when the node recovers. It keeps its
+    lock throughout."""
     monkeypatch.setattr(way_back, "PROBE_SECONDS", 0.0)
     monkeypatch.setattr(way_back, "BETWEEN_PROBES", (0.0, 0.0))
     monkeypatch.setattr(way_back, "PROMPT", LONG)
@@ -166,15 +173,17 @@ def test_a_process_with_a_token_returns_to_its_address(tmp_path, monkeypatch):
 
 
 def test_twins_would_draw_different_ids(tmp_path):
-    """The ids of sessions, leases and lock requests don't follow from the memory of a process, or of its child."""
-    with single(tmp_path / "n") as (_, address), connect(address) as d:
+    """A client and its forked child draw the IDs of sessions, leases and lock requests from the system's random source.
+    Otherwise two copies of one process would draw the same IDs."""
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
         assert isinstance(link_of(copy_of(d)).rng, random.SystemRandom)
         assert isinstance(link_of(copy_of(d)).for_child().rng, random.SystemRandom)
 
 
 def test_closing_after_a_lost_connection_leaves_no_session(tmp_path):
-    """The old session is closed from a new one, which must be closed too."""
-    with single(tmp_path / "n") as (node, address):
+    """After a client has reconnected, `close` leaves no session in the cluster: neither the old one, nor the new one
+    that was opened to close it."""
+    with single_node(tmp_path / "n") as (node, address):
         with connect(address) as d:
             d["a"] = 1
             copy_of(d).call_and_wait(partial(link_of(copy_of(d)).move_on, "the test says so"))
@@ -183,7 +192,7 @@ def test_closing_after_a_lost_connection_leaves_no_session(tmp_path):
 
 
 def test_a_process_reports_the_failure_tolerance(tmp_path):
-    """It has the figure of its node, and 0 without one."""
+    """A client's `status().failure_tolerance` is that of its node, and 0 when it has no node."""
     with cluster(tmp_path) as nodes, connect([nodes[0].status().address], **credentials()) as d:
         wait_until(lambda: d.status().failure_tolerance == 1, "one voter can be lost")
         for node in nodes:
@@ -192,6 +201,7 @@ def test_a_process_reports_the_failure_tolerance(tmp_path):
 
 
 def test_a_process_removes_its_own_node(tmp_path):
+    """A client can call `remove_peer` for the node that it is connected to, and then continues with another member."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as nodes:
         address = next(node for node in nodes if node is not leader_of(nodes)).status().address
         with connect(address, **credentials()) as d:
@@ -202,11 +212,12 @@ def test_a_process_removes_its_own_node(tmp_path):
 
 @pytest.mark.parametrize("change", ["restart", "wipe", "restore", "recover"])
 def test_another_cluster_at_the_same_address(tmp_path, change):
-    """A process survives a restart of its cluster. If the cluster is another one now, the process stops."""
+    """A client survives a restart of its cluster. If the cluster at that address was wiped, restored or recovered, the
+    client stops with a `StorageError` instead of writing to it."""
     path = tmp_path / "n"
     stopped = []
     with ExitStack() as stack:
-        with single(path) as (node, address):
+        with single_node(path) as (node, address):
             d = stack.enter_context(connect(address))
             d.on_stop(stopped.append)
             d["a"] = 1
@@ -218,7 +229,7 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
         if change == "recover":
             with survivors(path, []) as found:
                 found.recover()
-        node, _ = stack.enter_context(single(path, address))
+        node, _ = stack.enter_context(single_node(path, address))
         if change == "restart":
             assert d.increment("a") == 2
             return
@@ -234,10 +245,10 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
     path = tmp_path / "n"
     [address, elsewhere] = free_addresses(2)
-    with single(path, address) as (node, _):
+    with single_node(path, address) as (node, _):
         node["a"] = 0
     shutil.copytree(path, tmp_path / "old")
-    with single(tmp_path / "old", address, listen=elsewhere) as (node, _):
+    with single_node(tmp_path / "old", address, listen=elsewhere) as (node, _):
         for number in range(writes):
             node["b"] = number
     serving = partial(served if how == "attach" else ReplicatedDict, path, address=address)
@@ -256,7 +267,8 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
 
 @pytest.mark.parametrize("how", ["member", "connect", "share"])
 def test_a_closed_dict_leaves_no_session(tmp_path, how):
-    """A session would keep the values that its process has popped last."""
+    """Closing a dict removes its session from the cluster, because the session would keep the last value that was
+    popped."""
     [address] = free_addresses(1)
     open_node = partial(ReplicatedDict, tmp_path / "n", address=address, timeout=LONG, share=how == "share")
     with open_node() as node, connect(address) if how == "connect" else nullcontext(node) as d:
@@ -268,8 +280,9 @@ def test_a_closed_dict_leaves_no_session(tmp_path, how):
 
 
 def test_a_session_that_is_opened_twice(tmp_path, monkeypatch):
-    """Every command arrives twice, as it may after a failover. The spare session is closed."""
-    with single(tmp_path / "n") as (_, address), connect(address) as d:
+    """If every command of a client arrives twice, as it may after a failover, each write is applied once, and only one
+    session stays open."""
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d:
         link = link_of(copy_of(d))
         send = link.send
         monkeypatch.setattr(link, "send", lambda command: send(command) and send(command))
@@ -288,10 +301,10 @@ def test_a_killed_attached_process_leaves_no_session(tmp_path):
 
 
 def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
-    """No command that the process sends on its main connection arrives any more, but its lease is renewed."""
+    """A client's lease is still renewed when no command on its main connection gets through."""
     monkeypatch.setattr(leases, "RENEW_AFTER", 0.001)
     monkeypatch.setattr(leases, "OVERDUE_AFTER", 0.001)
-    with single(tmp_path / "n", secret=SECRET) as (_, address), connect(address, secret=SECRET) as d:
+    with single_node(tmp_path / "n", secret=SECRET) as (_, address), connect(address, secret=SECRET) as d:
         copy = copy_of(d)
         lease, _ = copy.leases.ask(LONG)
         wait_until(lambda: lease.granted, "the lease is granted")
@@ -303,13 +316,15 @@ def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
 def test_connect_needs_level_4(tmp_path, monkeypatch):
     monkeypatch.setattr("replidict.node.feature_level.THIS", Release(3, "0.3.0"))
     monkeypatch.setattr("replidict.node.feature_level.OLDEST", Release(3, "0.3.0"))
-    with single(tmp_path / "n") as (node, address):
+    with single_node(tmp_path / "n") as (node, address):
         node["a"] = 1
         with pytest.raises(ReplidictError, match="connect needs feature level 4, and its cluster has level 3"):
             connect(address, timeout=3.0)
 
 
 def test_a_majority_is_not_needed_to_read(tmp_path):
+    """A client can connect to a node that has lost its majority and read from it. Only a linearizable read times
+    out."""
     with cluster(tmp_path, options=QUICK, timeout=LONG) as (first, *others):
         first["a"] = 1
         for other in others:
@@ -321,36 +336,40 @@ def test_a_majority_is_not_needed_to_read(tmp_path):
 
 
 def test_processes_are_counted_apart_from_other_clients(tmp_path, monkeypatch):
+    """Clients of `connect` don't count towards `CLIENTS_MAX`, the limit for RPC clients such as the command."""
     monkeypatch.setattr(admission, "CLIENTS_MAX", 1)
-    with single(tmp_path / "n") as (node, address), client_of(node) as client, connect(address), connect(address):
-        assert len(served_by(node)) == 2
+    with single_node(tmp_path / "n") as (node, address), client_of(node) as client, connect(address), connect(address):
+        assert len(clients_of_node(node)) == 2
         assert client.request(GetStatusRequest).status.address == address
 
 
 def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):
-    """Writes go on, and the node lets go of the process after a while. It catches up when it runs again."""
-    with single(tmp_path / "n", options=replace(QUICK, log_retain=10)) as (node, address), connect(address) as d:
+    """If a client stops reading, writes continue, the node queues only a bounded amount for it, and finally disconnects
+    it. The client catches up when it runs again."""
+    with single_node(tmp_path / "n", options=replace(QUICK, log_retain=10)) as (node, address), connect(address) as d:
         with standing_still(d):
-            [process] = served_by(node)
+            [process] = clients_of_node(node)
             for number in range(300):
                 node["k"] = number, bytes(100_000)
             queued = process.connection._connection.queued
             assert 0 < queued < process_connections.FULL_BYTES + 2 * log_feed.CHUNK_BYTES
             monkeypatch.setattr(tcp_transport, "PROCESS_SILENCE", 0.0)
-            wait_until(lambda: not served_by(node), "the node has disconnected the process")
+            wait_until(lambda: not clients_of_node(node), "the node has disconnected the process")
             monkeypatch.undo()
         assert d.get("k", linearizable=True)[0] == 299
 
 
 def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent):
-    """However fast the process reads, the node takes a step between any two chunks."""
+    """While a node sends its state to a new client, it takes a step of its own between any two chunks, however fast the
+    client reads."""
     monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
-    with single(tmp_path / "n") as (node, address):
+    with single_node(tmp_path / "n") as (node, address):
         node.update(dict.fromkeys(range(20)))
         raft_node = node_of(node)
         raft_node.call_and_wait(lambda: setattr(raft_node, "after_step", (lambda: sent.append(b"step"),)))
         with connect(address) as d:
             assert len(d) == 20
+    # "R" stands for a message with a chunk of the state, and "." for a step of the node.
     order = "".join("." if body == b"step" else "R" for body in sent if body == b"step" or body[:2] == b"\x93\x04")
     assert order.count("R") == 21 and "RR" not in order
 
@@ -358,8 +377,9 @@ def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent
 @ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_has_its_own_connection(tmp_path):
-    """It shares neither the session nor the locks of its parent."""
-    with single(tmp_path / "n") as (_, address), connect(address) as d, d.lock("job", ttl=LONG) as held:
+    """A forked child of a client can read and write through its own connection. It doesn't hold its parent's lock, and
+    the parent keeps that lock."""
+    with single_node(tmp_path / "n") as (_, address), connect(address) as d, d.lock("job", ttl=LONG) as held:
         d["n"] = 1
         if (child := os.fork()) == 0:
             try:
@@ -374,20 +394,21 @@ def test_a_forked_child_has_its_own_connection(tmp_path):
 @ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
-    """As `connect` does, it doesn't give up on a download that takes longer than the timeout."""
+    """A forked child's first read waits for its local copy for as long as data keeps arriving, even beyond the
+    timeout."""
     monkeypatch.setattr(log_feed, "CHUNK_BYTES", 1)
-    with single(tmp_path / "n") as (node, address), connect(address) as d:
+    with single_node(tmp_path / "n") as (node, address), connect(address) as d:
         node.update(dict.fromkeys(range(3)))
         if (child := os.fork()) == 0:
             try:
                 copy = copy_of(d)
-                late = [0.0]
+                now = [0.0]
                 handle = copy.on_message
-                copy.clock = lambda: late[0]
+                copy.clock = lambda: now[0]
 
                 def on_message(message):
                     if isinstance(message, msg.Rows):
-                        late[0] += 10 * LONG
+                        now[0] += 10 * LONG
                         time.sleep(0.1)
                     handle(message)
 
@@ -400,7 +421,8 @@ def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("how", ["connect", "attach", "join"])
 def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
-    """The port accepts connections but never answers. Without the cancellation, each call would wait for an hour."""
+    """`aio.connect`, `aio.attach` and `aio.open(join=)` can be cancelled while they wait for a node that never answers,
+    and leave the directory free."""
     silent, own = free_addresses(2)
     opening = {
         "connect": lambda: replidict.aio.connect(silent, timeout=3600),
@@ -425,5 +447,5 @@ def test_asyncio(tmp_path):
             with pytest.raises(ClosedError):
                 await closed.set("k", 2)
 
-    with single(tmp_path / "n") as (_, address):
+    with single_node(tmp_path / "n") as (_, address):
         asyncio.run(use(address))

@@ -99,12 +99,14 @@ def play(situation):
 
 @pytest.mark.parametrize("situation", SITUATIONS, ids=lambda situation: situation.name)
 def test_the_verdicts(situation):
-    """Each move comes at its time and for its reason."""
+    """In each simulated situation, `NodeJudge` tells the client to leave its node at exactly the expected times, and
+    for the expected reasons."""
     assert play(situation) == situation.leaves
 
 
 def test_the_clock_stops_during_each_pause():
-    """It runs for a second after each step. The last pause has not been noticed by a step yet."""
+    """`RunningClock` runs for at most one second after each step here, and treats the rest of a gap as a pause. That
+    includes the time after the last step."""
     clock = RunningClock(100)
     pauses = [clock.step(now, 1) for now in (100, 101, 110, 120)]
     assert pauses == [0, 0, 8, 9]
@@ -113,7 +115,8 @@ def test_the_clock_stops_during_each_pause():
 
 
 def test_a_forgotten_pause_makes_nothing_look_older():
-    """The clock remembers only so many."""
+    """`RunningClock` remembers only `PAUSES_KEPT` pauses. A moment before those must not seem older because of the
+    pauses that it has forgotten."""
     clock = RunningClock(0)
     for step in range(2 * PAUSES_KEPT):
         clock.step(10 * step, 1)

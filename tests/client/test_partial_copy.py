@@ -88,6 +88,7 @@ def feed_of(node):
 
 @pytest.mark.parametrize("copy", ["flags/", ["flags/a", "flags/"], iter(["flags/"])])
 def test_only_the_prefixes_are_in_memory(node, connect, copy):
+    """A client with `copy="flags/"` keeps only the keys under that prefix in memory, but can still read all keys."""
     d = connect(copy)
     node.update({"flags/b": 2, "users/2": "bob", 3: 3})
     d.barrier()
@@ -102,12 +103,16 @@ def test_an_invalid_copy_is_refused(connect, copy):
 
 
 def test_an_embedded_node_has_all_keys(tmp_path):
+    """`copy=False` is refused for a dict that runs its own node, because a node needs all keys. No directory is
+    created."""
     with pytest.raises(ValueError, match="needs share=True or connect"):
         ReplicatedDict(tmp_path / "d", copy=False)
     assert not (tmp_path / "d").exists()
 
 
 def test_in_an_outage_copied_keys_are_read_and_others_are_not_called_missing(node, connect):
+    """When its node is gone, a client can still read the keys that it has copied. Reading any other key raises
+    `ReadTimeout`, instead of reporting the key as missing."""
     node.set("flags/brief", 2, ttl=900)
     d = connect("flags/")
     set_timeout(d, 2)
@@ -131,6 +136,8 @@ def test_each_read_through_the_node_is_one_request(connect, monkeypatch):
 
 
 def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
+    """While others write keys and take locks that don't concern a client, the node sends it only a few `Progress`
+    messages per second, which advance its revision."""
     d = connect("flags/")
     with d.watch("users/1") as watch, d.lock("mine"):
         d.barrier()
@@ -146,6 +153,7 @@ def test_other_writes_send_nothing_but_progress(node, connect, monkeypatch):
 
 
 def test_a_read_through_the_node_brings_the_earlier_changes_of_copied_keys(node, connect):
+    """After a client has read an uncopied key from its node, its local copy includes all earlier writes, too."""
     d = connect("flags/")
     for number in range(50):
         node["flags/a"] = number
@@ -154,6 +162,8 @@ def test_a_read_through_the_node_brings_the_earlier_changes_of_copied_keys(node,
 
 
 def test_a_copied_key_follows_its_deadline_and_its_lease(node, connect):
+    """A client's local copy shows changes to a key's ttl and renewals of its lease, and drops the key when the lease
+    ends."""
     d = connect("flags/")
     node.expire("flags/a", 900)
     wait_until(lambda: d.ttl("flags/a") is not None, "it has a ttl")
@@ -167,6 +177,8 @@ def test_a_copied_key_follows_its_deadline_and_its_lease(node, connect):
 
 
 def test_a_large_dict_is_searched_and_sent_in_pieces(node, connect, monkeypatch):
+    """If the node searches and sends keys in many small pieces, a client's listings, counts and pages still equal the
+    node's."""
     monkeypatch.setattr(chunks, "SEARCH_AT_ONCE", 50)
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 10_000)
     node.update({f"{kind}/{number * 7 % 500:03}": number for number in range(500) for kind in ("flags", "users")})
@@ -179,6 +191,8 @@ def test_a_large_dict_is_searched_and_sent_in_pieces(node, connect, monkeypatch)
 
 
 def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
+    """If a client stops reading during a large scan and many writes, the node queues less than 4 MB for it. The client
+    then catches up, and its watch reports the lost history."""
     options = Options(history_entries=20)
     with (
         ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
@@ -202,6 +216,8 @@ def test_nothing_piles_up_for_a_process_that_stops_reading(tmp_path, address):
 
 
 def test_everything_carries_on_when_the_node_restarts(tmp_path, node, connect, address):
+    """When its node restarts, a client keeps its lock, its watch and stream reader continue, and its local copy catches
+    up."""
     d = connect("flags/")
     held = (lock := d.lock("mine", ttl=600)).acquire() and lock.held
     with d.watch(prefix="users/") as watch, d.stream("log/").follow() as entries:
@@ -227,6 +243,8 @@ def test_a_closed_watch_is_forgotten_by_the_node(node, connect):
 
 
 def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
+    """A client's transaction reads many uncopied keys, and tolerates an unrelated write. Once a key that it has read is
+    changed, its next read raises `TransactionConflict` instead of showing the newer state."""
     node.update({f"users/{number}": 0 for number in range(100)})
     d = connect("flags/")
     with pytest.raises(TransactionConflict, match="users/0"), d.transaction() as t:
@@ -238,7 +256,8 @@ def test_a_transaction_with_many_reads_sees_one_moment(node, connect):
 
 
 def test_get_many_is_one_query(connect, monkeypatch):
-    """Copied keys need no query, unless they are read together with others. An oversized query is not sent."""
+    """`get_many` sends no query if all keys are copied, and one query otherwise. A query that would be too large is
+    refused before it is sent."""
     d = connect("flags/")
     asked = []
     submit = copy_of(d).reads.submit
@@ -252,7 +271,8 @@ def test_get_many_is_one_query(connect, monkeypatch):
 
 @in_a_loop
 async def test_every_read_can_be_awaited(node, connect):
-    """Each plain read is refused with an error that names `read`, which then returns what a member gets."""
+    """On an `AsyncDict` without a local copy, each plain read raises an error that recommends `await a.read(...)`. That
+    call returns the same result as the read on a member."""
     a = connect(False).aio
     node.queue("jobs/").put(1)
     node.stream("log/").append(1)
@@ -280,7 +300,8 @@ async def test_every_read_can_be_awaited(node, connect):
 @pytest.mark.parametrize("earlier", [1, 150])
 @in_a_loop
 async def test_a_follower_begins_after_the_newest_entry_of_its_node(node, connect, earlier):
-    """A process without a copy has not heard of the latest entries. They may be more than a page."""
+    """On a client without a local copy, `follow()` begins after the newest entry that the node has, even if the client
+    hasn't heard of that entry, or of the 150 latest."""
     d = connect(False)
     log = node.stream("log/")
     node.transact(lambda t: [log.append("before", t) for _ in range(earlier)])
@@ -296,6 +317,8 @@ async def test_a_follower_begins_after_the_newest_entry_of_its_node(node, connec
 
 @in_a_loop
 async def test_the_event_loop_is_never_blocked(connect):
+    """On an `AsyncDict` with a partial copy, plain reads of copied keys work. Reads that would block to ask the node
+    raise an error instead."""
     a = connect("flags/").aio
     assert a["flags/a"] == 1 and a.scan("flags/") == [("flags/a", 1)] and await a.get("users/1") == "alice"
     with pytest.raises(ReplidictError, match=r"'users/1' is not copied.*await a\.get"):
@@ -311,6 +334,8 @@ async def test_the_event_loop_is_never_blocked(connect):
 @pytest.mark.parametrize("read", [lambda t: t["flags/a"], lambda t: t.scan("flags/")], ids=["key", "prefix"])
 @in_a_loop
 async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_conflict(connect, read):
+    """`aio.transact` runs its function again after fetching an uncopied key. If a key that the earlier run has read is
+    changed in between, that counts as a conflict."""
     a = connect("flags/").aio
 
     async def body(t):
@@ -324,7 +349,8 @@ async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_confli
 
 @in_a_loop
 async def test_the_runs_of_a_slow_coroutine_do_not_use_up_its_time(connect, monkeypatch):
-    """As in a thread, the timeout applies to each wait of the first attempt."""
+    """The first attempt of `aio.transact` can fetch uncopied keys even after its overall timeout has passed. As in a
+    thread, the timeout applies to each wait of that attempt."""
     a = connect("flags/").aio
     monkeypatch.setattr(Attempts, "is_late", lambda self: True)
     await a.transact(lambda t: t.set("names", [t["users/1"], t.get("users/2")]))
@@ -344,6 +370,8 @@ async def test_a_snapshot_can_be_cancelled_while_no_node_answers(connect):
 
 @in_a_loop
 async def test_a_coroutines_transaction_fetches_keys_without_using_attempts(connect):
+    """`aio.transact` runs its function again for each uncopied key that it has to fetch, and these runs don't count as
+    attempts. A function that reads new keys on every run fails at the timeout."""
     a = connect("flags/").aio
 
     async def copy_names(t):
@@ -359,6 +387,8 @@ async def test_a_coroutines_transaction_fetches_keys_without_using_attempts(conn
 
 
 def test_odd_arguments_stop_neither_the_node_nor_the_process(node, connect):
+    """A client without a local copy accepts non-boolean `reverse=`, and refuses a prefix that it can't send. Both the
+    client and its node keep working."""
     d = connect(False, timeout=5)
     for reverse in (1, None):
         assert d.scan(reverse=reverse) == node.scan(reverse=reverse)
@@ -372,6 +402,8 @@ def test_odd_arguments_stop_neither_the_node_nor_the_process(node, connect):
 
 @pytest.mark.parametrize("query", [Pairs(b"\xff"), Pairs(b"", b"\xff"), Find([b"\xc1"]), Count(b"users/")])
 def test_a_query_that_fails_on_the_node_fails_alone(connect, monkeypatch, query):
+    """If a query is malformed or fails on the node, the caller gets an error that is not a timeout, and later reads
+    work."""
     monkeypatch.setattr(answers, "count_keys", lambda *_: 1 / 0)
     d = connect(False, timeout=5)
     with pytest.raises(ReplidictError) as raised:
@@ -381,6 +413,8 @@ def test_a_query_that_fails_on_the_node_fails_alone(connect, monkeypatch, query)
 
 @ONLY_POSIX
 def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
+    """If a node's directory is removed, an attached process without a local copy can still do plain reads. Writes and
+    linearizable reads raise `StorageError`."""
     data = {f"key {number}": bytes(100_000) for number in range(10)}
     with alone(tmp_path / "d", "attached-none", timeout=10) as d:
         d.update(data)
@@ -396,6 +430,8 @@ def test_a_node_that_has_lost_its_files_still_answers_plain_reads(tmp_path):
 @pytest.mark.parametrize("awaited", [False, True])
 @in_a_loop
 async def test_a_new_watch_needs_no_changes_since_the_last_ping(tmp_path, monkeypatch, awaited, kind, snapshot):
+    """A client's new watch begins at the node's current revision. It doesn't raise `HistoryLost` although the node has
+    dropped changes made since the client last heard from it."""
     monkeypatch.setattr("replidict.api.watch.ANSWER_TIME", 60)
     with (
         alone(tmp_path / "d", kind, options=Options(history_entries=5), timeout=60) as d,
@@ -412,12 +448,14 @@ async def test_a_new_watch_needs_no_changes_since_the_last_ping(tmp_path, monkey
 
 
 def test_a_watch_resumes_as_far_back_as_the_history_of_the_node(node, address):
+    """A client's watch can resume as far back as its node's history reaches, even if the client's own history is
+    smaller."""
     after = node.revision
     for number in range(20):
         node["users/1"] = number
-    few = Options(history_entries=5, history_bytes=1000)
+    small_history = Options(history_entries=5, history_bytes=1000)
     with (
-        ReplicatedDict.connect(address, copy=False, options=few, timeout=60, **credentials()) as d,
+        ReplicatedDict.connect(address, copy=False, options=small_history, timeout=60, **credentials()) as d,
         d.watch("users/1", after=after) as watch,
     ):
         assert [watch.next(60).events[0].value for _ in range(20)] == [*range(20)]
@@ -436,6 +474,8 @@ def test_a_watch_does_not_keep_the_values_that_it_has_returned(node, connect):
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("kind", ["attached-part", "connected-part"])
 def test_a_forked_child_copies_the_same_keys_and_drops_the_watches_quietly(tmp_path, kind):
+    """A forked child copies the same prefixes as its parent, and can drop the parent's watch without a warning. The
+    child reports what it sees by writing it to the watched key."""
     with alone(tmp_path / "d", kind, options=QUICK, timeout=60) as d:
         d.update({"a": 1, "b": 2})
         watches = [d.watch("b")]
@@ -453,7 +493,8 @@ def test_a_forked_child_copies_the_same_keys_and_drops_the_watches_quietly(tmp_p
 
 @in_a_loop
 async def test_one_batch_does_not_return_an_uncopied_value_to_hundreds_of_callers(node, connect, monkeypatch):
-    """All nodes store the results of a batch, and the process doesn't know how large the value is."""
+    """Nodes store the results of each batch, and a client doesn't know how large an uncopied value is. So it puts at
+    most 32 calls that return such a value into one batch."""
     d = connect(False)
     _, effects = messages_of(d, monkeypatch)
     with standing_still(d):
@@ -478,6 +519,8 @@ def test_a_registration_keeps_the_unknown_fields_of_a_key_that_is_not_copied(nod
 @pytest.mark.parametrize("copy", [False, "flags/"])
 @in_a_loop
 async def test_a_watch_that_is_awaited_later_does_not_need_the_changes_since_the_last_ping(tmp_path, address, copy):
+    """An asyncio watch that is created while the client lags behind the node's history doesn't raise `HistoryLost` when
+    it is first awaited. It reports the next change."""
     options = Options(history_entries=5)
     with (
         ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
@@ -493,6 +536,8 @@ async def test_a_watch_that_is_awaited_later_does_not_need_the_changes_since_the
 
 @in_a_loop
 async def test_a_new_watch_does_not_skip_a_change_to_a_value_that_was_then_read_from_the_copy(tmp_path, address):
+    """If a client opens a watch and then reads an outdated value from its local copy, the watch must not skip the
+    change that the client has missed. If that change is no longer in the history, it raises `HistoryLost`."""
     options = Options(history_entries=5)
     with (
         ReplicatedDict(tmp_path / "node", address=address, options=options, timeout=60, **credentials()) as node,
@@ -509,6 +554,8 @@ async def test_a_new_watch_does_not_skip_a_change_to_a_value_that_was_then_read_
 
 
 def test_a_plain_read_needs_no_timeout(node, connect, monkeypatch):
+    """A client without a local copy can do plain reads with `timeout=0`, although it has to ask its node. Without a
+    node, such a read raises `ReadTimeout`."""
     monkeypatch.setattr("replidict.local_copy.waiting.ANSWER_TIME", 60)
     d = connect(False)
     assert d.get("users/1", timeout=0) == d.versioned("users/1", timeout=0).value == "alice"
@@ -520,6 +567,8 @@ def test_a_plain_read_needs_no_timeout(node, connect, monkeypatch):
 
 
 def test_a_follower_asks_again_after_its_query_has_failed(node, connect, monkeypatch):
+    """If a stream reader's query fails on the node, `next` raises an error, and the following `next` returns the
+    entry."""
     with connect(False).stream("log/").follow() as entries:
         assert entries.next(0) is None
         with monkeypatch.context() as patched:
@@ -542,7 +591,7 @@ def test_a_watch_resumes_after_a_revision_that_the_process_has_not_heard_of_yet(
 
 
 def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, connect, monkeypatch):
-    """Nor is it empty, if there was no earlier connection."""
+    """The first status that a node sends to a new client is current, not a cached one from an earlier connection."""
     reports = []
     on_status = NetworkLink.on_status
     monkeypatch.setattr(NetworkLink, "on_status", lambda link, it: (reports.append(it), on_status(link, it)))
@@ -556,7 +605,8 @@ def test_the_first_status_is_not_left_over_from_an_earlier_connection(node, conn
 
 
 def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monkeypatch):
-    """Meanwhile `connect` does not time out, and the process does not look for another node."""
+    """While a client downloads its keys again after reconnecting, `is_receiving_state` is true, and afterwards it is
+    false. That flag keeps the client from timing out or leaving its node."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1000)
     monkeypatch.setattr(PartialCopy, "_resume", lambda self: None)
     node.update({f"flags/{number}": number for number in range(100)})
@@ -571,7 +621,9 @@ def test_a_process_notices_that_its_keys_are_still_arriving(node, connect, monke
 
 
 def test_many_prefixes_are_found_with_one_search(node, connect, monkeypatch):
-    """A search for each of them would hold up the node's writes."""
+    """The node finds the keys for a client with 200 prefixes without a separate search for each, which would delay its
+    writes."""
+    # A search for a single prefix would now raise an error.
     monkeypatch.setattr(KeyRuns, "within", None)
     node.update({f"{number}{end}": 1 for number in range(400) for end in ("", "/", "/a", "0/")} | {"\U0010ffff!": 1})
     prefixes = (*(f"{number}/" for number in range(0, 400, 2)), "a", "b", "\U0010ffff")

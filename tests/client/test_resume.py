@@ -60,20 +60,21 @@ def values(d, monkeypatch):
 
 
 @contextmanager
-def away(d):
-    """Let the process miss what happens in the block, and then lose its connection."""
+def disconnected(d):
+    """Let the client miss what happens in the block, and then lose its connection."""
     with standing_still(d):
         copy_of(d).link.move_on("a test")
         yield
 
 
 def test_only_changes_are_sent(node, d, values):
-    """That includes new deadlines, which make no revision. The keys of a lease still end with it."""
+    """A client that reconnects is sent only the one value that has changed. It also learns of deleted keys and new
+    ttls, and a leased key still ends with its lease."""
     with node.lease(600) as lease:
         node.set("shop/leased", 1, lease=lease)
         d.barrier()
         values.clear()
-        with away(d):
+        with disconnected(d):
             node["shop/a"] = 2
             node["flags/b"] = 2
             del node["shop/b"]
@@ -85,7 +86,8 @@ def test_only_changes_are_sent(node, d, values):
 
 
 def test_a_restart_of_the_node_costs_nothing(node, open_node, d, values):
-    """Not even if its last writes didn't concern the process."""
+    """After its node restarts, a client downloads no values again, even if the node's last write was outside the
+    client's prefixes."""
     node["flags/b"] = 2
     node.close()
     with open_node():
@@ -95,9 +97,10 @@ def test_a_restart_of_the_node_costs_nothing(node, open_node, d, values):
 
 @pytest.mark.parametrize("forgotten", ["changes", "deadlines"])
 def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypatch, forgotten):
-    """The copy is correct either way."""
+    """If the node has forgotten changes or ttls that a reconnecting client has missed, it sends all keys again, and the
+    client's copy is correct."""
     monkeypatch.setattr(deadline_history, "MAX_BYTES", 0 if forgotten == "deadlines" else 1000)
-    with away(d):
+    with disconnected(d):
         del node["shop/a"]
         node.expire("shop/c", 3600)
         for number in range(30 if forgotten == "changes" else 0):
@@ -106,9 +109,10 @@ def test_all_keys_are_sent_if_the_history_is_too_short(node, d, values, monkeypa
     assert len(d) == len(values) == 3 and d.ttl("shop/c") > 3000
 
 
-@pytest.mark.parametrize("meanwhile", [standing_still, away])
+@pytest.mark.parametrize("meanwhile", [standing_still, disconnected])
 def test_a_running_program_gets_added_rights(node, d, values, meanwhile):
-    """It keeps its locks, jobs and watches, and downloads only the new keys."""
+    """When a prefix is added to its token, a running client downloads only the new keys, and keeps its locks, jobs and
+    watches."""
     d.queue("shop/jobs/").put("job")
     with d.lock("shop/lock") as held, d.queue("shop/jobs/").get(), d.watch() as watch:
         values.clear()
@@ -120,20 +124,22 @@ def test_a_running_program_gets_added_rights(node, d, values, meanwhile):
         assert watch.next(60).events[0].key == "flags/b"
 
 
-@pytest.mark.parametrize("meanwhile", [standing_still, away])
+@pytest.mark.parametrize("meanwhile", [standing_still, disconnected])
 def test_a_program_stops_if_a_right_is_taken_away(node, d, connect, meanwhile):
-    """That holds even if the right is given back at once. The same token can connect again."""
+    """A client stops with `AccessDenied` if its token loses a right, even if the right is given back at once. The same
+    token can connect again."""
     with meanwhile(d):
         node.update_token("shop", read="shop/", write=[])
         node.update_token("shop", write="shop/")
     with pytest.raises(AccessDenied, match="'shop' has lost some of its rights: connect again"):
         d.barrier()
-    with connect() as again:
-        again["shop/a"] = 2
+    with connect() as reconnected:
+        reconnected["shop/a"] = 2
 
 
 def test_only_what_is_given_changes(node, connect):
-    """The command can also remove prefixes and the expiry."""
+    """`update_token` and `replidict token update` change only the settings that are given. The command can also unset
+    prefixes and the ttl. Unknown tokens and contradictory options are refused."""
 
     def update(*arguments):
         return run(node, "token", "update", *arguments, REPLIDICT_SECRET=SECRET)
@@ -151,7 +157,8 @@ def test_only_what_is_given_changes(node, connect):
 
 
 def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
-    """It does so while the node still accepts that secret, and when it no longer does."""
+    """A client sets `status().old_secret` and logs a warning if its secret is no longer the node's first one, whether
+    the node still accepts that secret or not."""
     with ReplicatedDict.connect(node.status().address, secret=SECRET, timeout=60) as d:
         node.close()
         with open_node("the new secret"):
@@ -165,7 +172,8 @@ def test_a_program_on_an_old_secret_says_so(node, open_node, caplog):
 
 @pytest.mark.parametrize("scanner", ["token", "secret"])
 def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
-    """Once it has lost a few times, a token's transactions that write under its prefix wait. Others don't."""
+    """A transaction that scans a prefix, and keeps losing conflicts, finally commits: another client's transactions
+    that write under that prefix then wait for it. Those that write elsewhere don't."""
     orders = []
 
     def add_up(t):
@@ -182,16 +190,18 @@ def test_a_transaction_that_scans_gets_its_turn(node, d, connect, scanner):
 
 
 def test_a_transaction_does_not_search_other_locks(node):
-    """Each one looks for the locks of prefixes, and a dict may have a lock for every customer."""
+    """An ordinary lock is not added to `lock_names`, which every transaction searches for locks on prefixes. A dict may
+    have a lock for every customer."""
     with node.lock("customer/1"):
         assert not copy_of(node).lock_names
 
 
 def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
-    """The lock outlives its ttl while the first update of a new connection is held up."""
+    """A client's lock is still renewed while the first download after a reconnect is stalled for longer than the lock's
+    ttl."""
     with d.lock("shop/lock", ttl=4) as held:
         with monkeypatch.context() as stalled:
-            with away(d):
+            with disconnected(d):
                 stalled.setattr(EffectFeed, "_has_room", lambda self: False)
             node.set("timer", 1, ttl=5)
             wait_until(lambda: "timer" not in node, "the ttl has passed")
@@ -202,7 +212,8 @@ def test_renewals_do_not_wait_for_a_download(node, d, monkeypatch):
 @pytest.mark.parametrize("write", [["shop/", "flags/"], ["flags/"]], ids=["widened", "narrowed"])
 @pytest.mark.parametrize("moves", [False, True])
 def test_a_new_program_is_not_refused_by_a_node_that_lags(node, monkeypatch, write, moves):
-    """Its first update still has the rights from before the token was updated."""
+    """A client can connect with a token that was just updated, even if its node's first message still has the token's
+    old rights."""
     token = node.create_token("shop", write="shop/")
     take_rights = PartialCopy._take_rights
 

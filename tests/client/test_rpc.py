@@ -105,7 +105,8 @@ def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Cert
 
 
 def test_keys_in_order(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys are listed in parts: first texts by code point, then other keys by their bytes. `after` continues a list."""
+    """A node lists keys in several parts: first strings by code point, then other keys by their encoded bytes. `after`
+    continues a listing."""
     monkeypatch.setattr(request_handler, "KEYS_BYTES", 10)
     texts = ["", "k", "k1", "k2", "k3", "z", "\ue000", "\U0001f600", "\udc80"]
     others: list[Any] = [1, 2.5, -3, b"bytes", ("a", 1), None, frozenset({1})]
@@ -181,11 +182,11 @@ def test_a_codec_of_the_programs_own(tmp_path: Path) -> None:
 # -- backups ----------------------------------------------------------------------------------------------------------
 
 
-def left_over(node: Dict) -> list[Path]:
+def backup_files(node: Dict) -> list[Path]:
     return list(runner_of(node).directory.path.glob(f"{request_handler.ASKED}*"))
 
 
-def full(node: Dict) -> bool:
+def has_full_send_queue(node: Dict) -> bool:
     """Whether the send queue of a client is full."""
     return any(client.connection.full for client in list(wire_of(node).clients._clients.values()))
 
@@ -195,10 +196,10 @@ def test_a_client_that_is_slow(node: Dict, client: Client) -> None:
     node.update({number: bytes(100_000) for number in range(300)})
     parts = client.stream(msg.BackupRequest)
     first = next(parts)
-    wait_until(lambda: full(node), "the queue is full")
+    wait_until(lambda: has_full_send_queue(node), "the queue is full")
     rest = sum(len(part.data) for part in parts)
     assert len(first.data) + rest == first.total_bytes
-    wait_until(lambda: not left_over(node), "the file is removed")
+    wait_until(lambda: not backup_files(node), "the file is removed")
 
 
 def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
@@ -209,8 +210,8 @@ def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
     assert len(first.data) == request_handler.CHUNK_BYTES
     with pytest.raises(ClosedError, match="is closed"):
         client.request(msg.GetStatusRequest)
-    wait_until(lambda: not left_over(node), "the file is removed")
-    exercise_anew(node)
+    wait_until(lambda: not backup_files(node), "the file is removed")
+    exercise_new_client(node)
 
 
 def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,9 +220,9 @@ def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, m
     monkeypatch.setattr(snapshot, "PAUSE", 1.0)
     node.update(dict.fromkeys(range(300), 1))
     client._send(msg.BackupRequest)
-    wait_until(lambda: bool(left_over(node)), "it is being made")
+    wait_until(lambda: bool(backup_files(node)), "it is being made")
     client.close()
-    wait_until(lambda: not left_over(node), "the file is removed")
+    wait_until(lambda: not backup_files(node), "the file is removed")
 
 
 def test_a_node_that_closes_half_way(
@@ -233,25 +234,25 @@ def test_a_node_that_closes_half_way(
     node.update({number: bytes(100_000) for number in range(300)})
     parts = client.stream(msg.BackupRequest)
     next(parts)
-    wait_until(lambda: full(node), "the queue is full")
+    wait_until(lambda: has_full_send_queue(node), "the queue is full")
     node.close()
-    assert pools(node) == []
+    assert client_threads(node) == []
     with pytest.raises(ReplidictError, match="lost"):
         list(parts)
-    assert not left_over(node)
+    assert not backup_files(node)
     (tmp_path / "n0" / f"{request_handler.ASKED}left by a kill").touch()
     address = str(node.status().address)
-    with ReplicatedDict[Any, Any](tmp_path / "n0", address=address) as again:
-        assert not left_over(again)
+    with ReplicatedDict[Any, Any](tmp_path / "n0", address=address) as reopened:
+        assert not backup_files(reopened)
 
 
-def pools(node: Dict) -> list[str]:
+def client_threads(node: Dict) -> list[str]:
     """The names of the threads that serve the node's clients."""
     address = node.status().address
     return [thread.name for thread in threading.enumerate() if thread.name.startswith(f"replidict {address} ")]
 
 
-def exercise_anew(node: Dict) -> None:
+def exercise_new_client(node: Dict) -> None:
     """Check that the node still serves clients."""
     with client_of(node) as client:
         exercise(client, node, "anew")
@@ -289,8 +290,10 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         pool = stack.enter_context(ThreadPoolExecutor(20))
         stack.callback(node.close)  # ends the writes if an assertion fails
         writes = [pool.submit(each.request, write) for each in waiting]
-        busy = runner_of(node)._request_handlers[0]._pools["waits"]  # type: ignore[union-attr]
-        wait_until(lambda: len(busy._work) == 4 and len(busy._threads) == 16, "the threads are busy, and some wait")
+        wait_pool = runner_of(node)._request_handlers[0]._pools["waits"]  # type: ignore[union-attr]
+        wait_until(
+            lambda: len(wait_pool._work) == 4 and len(wait_pool._threads) == 16, "the threads are busy, and some wait"
+        )
         with client_of(node) as other:
             found = other.request(msg.GetRequest, key, False)
             assert found.value == encode("value")
@@ -299,10 +302,10 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setattr(client_module, "GRACE", 60.0)
         with pytest.raises(NotCommitted, match=r"too busy to begin the request within 0\.3 s"):
             client.request(write)
-        with client_of(node, timeout=600) as leaves:
-            leaves._send(write)
-            wait_until(lambda: len(busy._work) == 5, "one more waits")
-        wait_until(lambda: len(busy._work) == 4, "its request is withdrawn")
+        with client_of(node, timeout=600) as leaving_client:
+            leaving_client._send(write)
+            wait_until(lambda: len(wait_pool._work) == 5, "one more waits")
+        wait_until(lambda: len(wait_pool._work) == 4, "its request is withdrawn")
         assert not any(each.done() for each in writes), "no thread was free meanwhile"
         node.close()
         assert all(isinstance(each.exception(), ReplidictError) for each in writes)
@@ -318,17 +321,17 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
         nodes[0]["large"] = bytes(4 * MiB - 100)
         for number in range(20):
             nodes[0][f"{number}" + "x" * (MiB - 100)] = 1
-        deaf = [stack.enter_context(client_of(nodes[0])) for _ in range(request_handler.POOLS["lists"] + 4)]
-        for place, each in enumerate(deaf):
+        stalled_clients = [stack.enter_context(client_of(nodes[0])) for _ in range(request_handler.POOLS["lists"] + 4)]
+        for place, each in enumerate(stalled_clients):
             for number in range(1, 9):
                 linearizable = number % 2 == 0
                 request: msg.Request = msg.GetRequest(number, 600.0, large, linearizable)
                 if place < request_handler.POOLS["lists"]:
                     request = msg.ListKeysRequest(number, 600.0, "", None, 99, linearizable)
                 each._socket.sendall(frame(peer_messages.encode(request)))
-        wait_until(lambda: full(nodes[0]), "a send queue is full")
+        wait_until(lambda: has_full_send_queue(nodes[0]), "a send queue is full")
         for _ in range(3):
-            exercise_anew(nodes[0])
+            exercise_new_client(nodes[0])
             del nodes[0]["anew"]
 
 
@@ -342,14 +345,16 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
     """A node starts threads for clients only when there are requests, and ends them when they are idle."""
     monkeypatch.setattr(threads, "IDLE", 0.05)
     with cluster(tmp_path, 1) as nodes:
-        assert pools(nodes[0]) == []
+        assert client_threads(nodes[0]) == []
         with client_of(nodes[0]) as client:
             for number in range(3):
                 exercise(client, nodes[0], f"k{number}")
-                wait_until(lambda: len(pools(nodes[0])) <= 3, "idle threads have ended, and no more were started")
-        wait_until(lambda: pools(nodes[0]) == [], "the threads are gone")
+                wait_until(
+                    lambda: len(client_threads(nodes[0])) <= 3, "idle threads have ended, and no more were started"
+                )
+        wait_until(lambda: client_threads(nodes[0]) == [], "the threads are gone")
         monkeypatch.setattr(threads, "IDLE", 300.0)
-        exercise_anew(nodes[0])
+        exercise_new_client(nodes[0])
         begun = time.monotonic()
     assert time.monotonic() < begun + 60, "closing waits for no thread that has nothing to do"
 
@@ -418,13 +423,13 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
     `UnreachableError`."""
     with (
         without_a_quorum(tmp_path) as node,
-        client_of(node, timeout=60) as one,
-        client_of(node, timeout=60) as two,
+        client_of(node, timeout=60) as writer,
+        client_of(node, timeout=60) as reader,
         ThreadPoolExecutor(2) as pool,
     ):
         key = encode_key("key")
-        write = pool.submit(one.request, msg.DeleteRequest, key)
-        read = pool.submit(two.request, msg.GetRequest, key, True)
+        write = pool.submit(writer.request, msg.DeleteRequest, key)
+        read = pool.submit(reader.request, msg.GetRequest, key, True)
         wait_until(lambda: under_way(node) == 2, "both have asked")
         node.close()
         with pytest.raises(OutcomeUnknown, match=r"lost: .* may or may not be done"):

@@ -31,6 +31,8 @@ def d(request, node):
 
 
 def test_reads_and_writes_of_other_keys_look_for_no_changes(d, monkeypatch):
+    """A client's reads and writes of uncopied keys almost always take the fast path: the node doesn't search for
+    changes to send, and the client only applies the reply."""
     d["other/key"] = 0  # opens the session
     searches = []
     take_changes = EffectFeed._take_changes
@@ -45,6 +47,7 @@ def test_reads_and_writes_of_other_keys_look_for_no_changes(d, monkeypatch):
 
 
 def test_a_reply_comes_with_the_changes_of_copied_keys(node, d):
+    """When a client's write returns, its local copy includes that write and all earlier writes of others."""
     for number in range(10):
         d["copied/own"] = number
         assert d["copied/own"] == number

@@ -20,8 +20,8 @@ def node(tmp_path):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
 def test_a_forked_child_reads_the_token_again(node, tmp_path):
-    """The child copies what its own token may read, even after the parent's token was revoked. If it can't read the
-    file, it keeps the parent's token."""
+    """If `token=` is a function that reads a file, a forked child calls it again, and gets the rights of the new token,
+    even after the parent's token was revoked. If the file is missing, the child keeps the parent's token."""
     (file := tmp_path / "token").write_text(f" {node.create_token('old', read='old/')}\n")
     with ReplicatedDict.connect(node.status().address, token=file.read_text, timeout=60) as d:
         os.remove(file)
@@ -42,7 +42,8 @@ def test_a_forked_child_reads_the_token_again(node, tmp_path):
 
 
 def test_a_function_that_gives_no_token(node, tmp_path):
-    """The error says why, and doesn't show the result."""
+    """If the function given as `token=` raises an error or returns something that is not a token, `connect` says why,
+    and doesn't show the returned text."""
     with pytest.raises(SecurityError, match=r"function given as token= .*FileNotFoundError.*missing"):
         ReplicatedDict.connect(node.status().address, token=(tmp_path / "missing").read_text)
     with pytest.raises(ValueError, match="not an access token") as caught:
@@ -51,7 +52,8 @@ def test_a_function_that_gives_no_token(node, tmp_path):
 
 
 def test_copy_needs_the_right_to_read(node):
-    """A prefix of which the token may read nothing is refused. One of which it may read a part is not."""
+    """`connect` refuses a `copy=` prefix of which the token may read nothing. It accepts one of which the token may
+    read a part."""
     address = node.status().address
     token = node.create_token("app", read="old/k")
     with pytest.raises(AccessDenied, match=r"'app' may not read any keys that begin with 'new/'.*copy="):

@@ -66,12 +66,14 @@ def bearer(token):
 
 @pytest.fixture(params=["embedded", "attached", "connected", "connected-none"])
 def both(tmp_path, request):
+    """A dict that is filled with the keys of two programs, and the access token of one of them."""
     with alone(tmp_path, request.param, options=QUICK, timeout=60) as d, filled(d) as token:
         yield d, token
 
 
 def test_every_route_inside_and_outside_the_prefixes(both, caplog):
-    """What the token covers works, and shows nothing else. The rest gets 403, is logged, and changes nothing."""
+    """Every HTTP route serves what the access token covers, and shows nothing else. Other requests get 403, are logged,
+    and change nothing. A forged or revoked token is refused."""
     d, token = both
     before = of_others(d)
     with client_of(d, token=OWN) as client:
@@ -97,7 +99,8 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
 
 
 def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monkeypatch):
-    """A value of another program that can't be decoded doesn't disturb them either."""
+    """The event streams `/watch` and `/live` show only what the access token may read, and end when it is revoked. A
+    value outside its prefixes that can't be decoded doesn't disturb them."""
     monkeypatch.setattr(streams, "EVERY", 0.05)
     monkeypatch.setattr(streams, "CHECK_SECONDS", 0.05)
     d, token = both
@@ -105,7 +108,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         d.queue(prefix).schedule(name, "job", every=9_000_000_000).close()
     d["app/jobs/.schedules/not a record"] = {"when": 1}
     with serving(d, token=OWN) as (port, _), ExitStack() as stack:
-        watch, idle, live, own = (
+        watch, idle, live, unrestricted_live = (
             stack.enter_context(EventSource(port, query, path=path, token=shown))
             for path, query, shown in [
                 ("/watch", f"?after={d.set('other/number', 2)}", token),
@@ -114,6 +117,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
                 ("/live", "", OWN),
             ]
         )
+        # Store bytes that no codec can decode.
         d._core.run(lambda waiter: waiter.write(Prepared(cmd.Put(encode_key("other/key"), b"\xc1"), 1), 60))
         d.update({"other/number": 3, "flags/beta": False})
         assert [event["key"] for event in watch.message()["events"]] == ["flags/beta"]
@@ -122,7 +126,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
         assert HIDDEN not in json.dumps(page) and not page["status"]["digest"]
         assert (page["queue_count"], page["failed_job_count"], len(page["locks"])) == (1, 0, 1)
         assert [(each["prefix"], each["name"]) for each in page["schedules"]] == [("app/jobs/", "nightly")]
-        while not own.message()["failed_jobs"]:
+        while not unrestricted_live.message()["failed_jobs"]:
             pass
         d.revoke_token("app")
         d["app/key"] = "later"
@@ -132,7 +136,7 @@ def test_streams_show_only_what_may_be_read_and_end_with_their_token(both, monke
 
 
 def test_a_write_behind_the_revocation_is_refused(d):
-    """The token was valid when the request began, but the state machine has the last word."""
+    """A PUT is refused if its token is revoked while the request's body is still being sent."""
     token = d.create_token("app", write="app/")
 
     def body():
@@ -145,7 +149,8 @@ def test_a_write_behind_the_revocation_is_refused(d):
 
 
 def test_a_sub_dict_is_checked_by_its_full_keys(d):
-    """A token's prefixes mean the same wherever it is used."""
+    """If the app serves a sub-dict, a token's prefixes are checked against the full keys, including the sub-dict's
+    prefix."""
     d.update({"site/app/key": 1, "site/other": 2, "app/key": 3})
     with client_of(d.sub("site/"), token=OWN) as client:
         client.headers |= bearer(d.create_token("app", write=["site/app/", "other"]))
@@ -154,7 +159,8 @@ def test_a_sub_dict_is_checked_by_its_full_keys(d):
 
 
 def test_a_route_that_declares_nothing_is_refused(d, monkeypatch):
-    """Forgetting a declaration opens nothing. A mistyped path is not blamed on the token."""
+    """A route that is not listed in `TOKEN_ROUTES` is refused for every access token. An unknown path gets 404, not
+    403."""
     monkeypatch.setattr(access, "TOKEN_ROUTES", set())
     with client_of(d, token=OWN) as client:
         client.headers |= bearer(d.create_token("all", write=""))
@@ -163,13 +169,15 @@ def test_a_route_that_declares_nothing_is_refused(d, monkeypatch):
 
 
 def test_a_port_without_a_token_is_not_restricted(d):
-    """Its callers could simply leave the token out."""
+    """If the HTTP port has no token of its own, access tokens restrict nothing, because callers could simply leave them
+    out."""
     with client_of(d) as client:
         assert client.put("/kv/key", headers=bearer(d.create_token("nothing"))).status_code == 204
 
 
 def test_an_app_whose_dict_has_a_token(tmp_path):
-    """Its callers get 403 outside that token's prefixes. It can't check other access tokens, and says so."""
+    """If the app's dict is itself connected with an access token, HTTP callers get 403 outside that token's prefixes.
+    The app can't check other access tokens, and says so."""
     with (
         node_and_token(tmp_path) as (node, token),
         ReplicatedDict.connect(node.status().address, token=token) as d,
@@ -182,7 +190,8 @@ def test_an_app_whose_dict_has_a_token(tmp_path):
 
 @pytest.mark.parametrize("path", ["/watch", "/live"])
 def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
-    """Another token, and the port's own, still get one."""
+    """One access token can open only half of the allowed event streams, and then gets 503. Another token, and the
+    port's own, can still open one."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 4)
     monkeypatch.setattr(streams, "MAX_PAGES", 4)
     tokens = [d.create_token("greedy")] * 3 + [d.create_token("other"), OWN]
@@ -192,7 +201,8 @@ def test_a_token_cannot_take_all_streams(d, path, monkeypatch):
 
 
 def test_a_token_cannot_take_all_threads():
-    """Of the places in a pool, it leaves some to another token and to the port's own."""
+    """One access token can't fill a thread pool's queue: its third call is refused, while calls with another token and
+    with the port's own still run."""
     bulkhead = limits.Bulkhead("test", 1, 3)
     proceed = threading.Event()
 
@@ -211,7 +221,8 @@ def test_a_token_cannot_take_all_threads():
 
 
 def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
-    """Its holder would get full access. `serve --token-file` suggests `--http-token-file`, so this is an easy slip."""
+    """An access token is refused as the HTTP port's own token, because its holder would get full access. The error
+    doesn't show the token."""
     token = d.create_token("app", read="app/")
     monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", token)
     for kind, make in ((ValueError, lambda: asgi(d, token=token)), (SecurityError, lambda: token_of(None))):
@@ -221,7 +232,8 @@ def test_an_access_token_is_not_the_token_of_a_port(d, monkeypatch):
 
 
 def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
-    """At the limit, its requests get 503 and its watches end. Others are served, and so is it once it has read."""
+    """While a token has too many bytes of unread responses, its requests get 503 and its watches end. Other tokens are
+    served, and so is this one after it has read its responses."""
     monkeypatch.setattr(limits, "UNREAD_MAX", 1024 * 1024)
     token = d.create_token("app", read="")
     other = d.create_token("other", read="")
@@ -246,7 +258,8 @@ def test_a_token_cannot_fill_the_memory_with_unread_responses(d, monkeypatch):
 
 @pytest.mark.parametrize(("method", "path"), [("PUT", "/kv/key?type=json"), ("POST", "/transaction")])
 def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, path):
-    """JSON counts as what it may become. Of any size, one body fits, and the port's own token is still served."""
+    """A JSON request body counts towards the memory limit with the size that it may have after parsing. A token that
+    has used up its share gets 503, while the port's own token is still served."""
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
     monkeypatch.setattr(app, "Bodies", lambda _: limits.Bodies(1000))
     body = '{"operations": []}'.ljust(200)
@@ -274,7 +287,7 @@ def test_parsed_bodies_use_only_a_share_of_the_memory(d, monkeypatch, method, pa
 
 
 def test_a_watch_follows_the_updates_of_its_token(both):
-    """An open stream gets an added right."""
+    """An open `/watch` stream starts to show keys under a prefix that `update_token` has added to its token."""
     d, token = both
     with serving(d, token=OWN) as (port, _), EventSource(port, f"?after={d.revision}", token=token) as watch:
         d.update_token("app", read=["flags/", "other/"])
@@ -285,7 +298,8 @@ def test_a_watch_follows_the_updates_of_its_token(both):
 
 
 def test_the_log_has_unreadable_prefixes_but_no_session_ids(d, caplog):
-    """The client gets an empty listing, and a refusal."""
+    """The log names a prefix that a token may not list. For a refused read, it doesn't show the part of the key that
+    may be a session ID."""
     headers = bearer(d.create_token("app", read="app/"))
     with serving(d, token=OWN) as (port, _):
         for path in ("/kv?prefix=other/", "/kv/sessions/" + "qz" * 16):

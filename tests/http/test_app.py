@@ -89,7 +89,8 @@ def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
 
 
 def test_a_sub_dict_is_all_that_its_clients_reach(d: Dict) -> None:
-    """Clients see only the keys under the prefix, and without the prefix. That includes listings and transactions."""
+    """If the app serves a sub-dict, HTTP clients see only the keys under its prefix, and without the prefix. That
+    includes listings and transactions."""
     with TestClient(asgi(d.sub("p/")), base_url=BASE) as client:
         d.update({"a": "secret", "p/b": 1})
         assert client.get("/kv").json() == {"keys": ["b"], "next": None}
@@ -161,23 +162,23 @@ def test_long_keys(tmp_path: Path) -> None:
     """A key may be as long as the dict allows; one byte more is refused with 414."""
     options = Options(max_key_bytes=1000)
     with ReplicatedDict[Any, Any](tmp_path, options=options) as d, client_of(d) as client:
-        most = "ä" * 498 + "a"
-        assert len(encode_key(most)) == options.max_key_bytes
+        longest_key = "ä" * 498 + "a"
+        assert len(encode_key(longest_key)) == options.max_key_bytes
         for method in ("PUT", "GET", "DELETE"):
-            assert client.request(method, path_of(most), content=b"v").is_success
-            assert_problem(client.request(method, path_of(most + "a"), content=b"v"), "key-too-long", 414)
+            assert client.request(method, path_of(longest_key), content=b"v").is_success
+            assert_problem(client.request(method, path_of(longest_key + "a"), content=b"v"), "key-too-long", 414)
 
 
 def test_largest_values(d: Dict, client: TestClient) -> None:
     """A value may be as large as the dict allows; one byte more is refused with 413, with or without a
     Content-Length."""
-    most = b"x" * (Options().max_value_bytes - 5)
-    assert len(encode(most)) == Options().max_value_bytes
-    assert client.put("/kv/k", content=most).status_code == 204
-    assert client.get("/kv/k").content == most
-    for content in (most + b"x", iter([most, b"x"]), iter([b"y"] * 10 + [most])):
+    largest_value = b"x" * (Options().max_value_bytes - 5)
+    assert len(encode(largest_value)) == Options().max_value_bytes
+    assert client.put("/kv/k", content=largest_value).status_code == 204
+    assert client.get("/kv/k").content == largest_value
+    for content in (largest_value + b"x", iter([largest_value, b"x"]), iter([b"y"] * 10 + [largest_value])):
         assert_problem(client.put("/kv/k", content=content), "body-too-large", 413)
-    assert d["k"] == most.decode()
+    assert d["k"] == largest_value.decode()
 
 
 # -- conditions -----------------------------------------------------------------------------------------------------
@@ -335,7 +336,7 @@ def test_a_transaction(d: Dict, client: TestClient) -> None:
     """If all comparisons hold, all operations are applied as one revision. Values are JSON."""
     first = d.set("a", "x")
     d["n"] = 5
-    asked = {
+    body = {
         "compare": [{"key": "a", "revision": first}, {"key": "b", "absent": True}],
         "operations": [
             {"op": "set", "key": "b", "value": {"c": [1, 2.5, None, "é"]}},
@@ -345,7 +346,7 @@ def test_a_transaction(d: Dict, client: TestClient) -> None:
             {"op": "increment", "key": "m", "default": 0.5},
         ],
     }
-    response = client.post("/transaction", json=asked)
+    response = client.post("/transaction", json=body)
     assert response.status_code == 200 and response.json() == {"revision": d.revision}
     assert d == {"n": 3, "b": {"c": [1, 2.5, None, "é"]}, "m": 1.5}
     assert client.get("/kv/n").headers["ETag"] == f'"{d.revision}"'
@@ -353,11 +354,11 @@ def test_a_transaction(d: Dict, client: TestClient) -> None:
 
 def test_a_conflict(d: Dict, client: TestClient) -> None:
     """If one comparison fails, nothing is written, and the response names the key."""
-    old = d.set("a", 1)
+    old_revision = d.set("a", 1)
     d["a"] = 1
-    for compare in ({"key": "a", "absent": True}, {"key": "a", "revision": old}, {"key": "b", "revision": 0}):
-        asked = {"compare": [compare], "operations": [{"op": "set", "key": "c", "value": 1}]}
-        response = client.post("/transaction", json=asked)
+    for compare in ({"key": "a", "absent": True}, {"key": "a", "revision": old_revision}, {"key": "b", "revision": 0}):
+        body = {"compare": [compare], "operations": [{"op": "set", "key": "c", "value": 1}]}
+        response = client.post("/transaction", json=body)
         assert_problem(response, "transaction-conflict", 409)
         assert response.json()["keys"] == [compare["key"]]
     assert d == {"a": 1}
@@ -414,8 +415,8 @@ def test_increment(d: Dict, client: TestClient) -> None:
 def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
     """If the value is not a number, or the sum would be too large, the response is 409, and nothing is written."""
     d.update({"t": "5", "huge": 1.7e308})
-    asked = {"operations": [{"op": "set", "key": "x", "value": 1}, {"op": "increment", "key": "t"}]}
-    assert "'t'" in assert_problem(client.post("/transaction", json=asked), "not-a-number", 409)
+    body = {"operations": [{"op": "set", "key": "x", "value": 1}, {"op": "increment", "key": "t"}]}
+    assert "'t'" in assert_problem(client.post("/transaction", json=body), "not-a-number", 409)
     assert "'t'" in assert_problem(client.post("/kv/t?increment=1"), "not-a-number", 409)
     assert_problem(client.post("/kv/huge?increment=1.7e308"), "not-a-number", 409)
     assert d == {"t": "5", "huge": 1.7e308}
@@ -498,7 +499,8 @@ def test_without_a_quorum(tmp_path: Path) -> None:
 
 
 def test_every_error_has_its_answer() -> None:
-    """Every public error has a response. Retry-After is sent only with errors that a retry may solve."""
+    """Every public exception maps to an HTTP problem response. Retry-After is sent only with errors that a retry may
+    solve."""
     names = {
         "DictFull": "dict-full", "DiskFull": "disk-full", "AccessDenied": "access-denied",
         "NotCommitted": "not-committed", "RemovedError": "removed", "OutcomeUnknown": "outcome-unknown",
@@ -525,8 +527,8 @@ def test_every_error_has_its_answer() -> None:
 
 
 def test_bad_paths_and_methods(d: Dict, client: TestClient) -> None:
-    """An unknown path is 404, with a list of the paths. A method that the path doesn't support is 405, with those it
-    does."""
+    """An unknown path gets 404, with a list of the valid paths. An unsupported method gets 405, with the allowed
+    methods."""
     for path in ("/page", "/kv2", "/nope", "/status/", "/KV/k", "/kvx/k"):
         detail = assert_problem(client.get(path), None, 404)
         assert all(route in detail for route in ROUTES)
@@ -539,7 +541,8 @@ def test_bad_paths_and_methods(d: Dict, client: TestClient) -> None:
 
 
 def test_an_internal_error(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An internal error is a 500 that reveals no details, and it is counted as such."""
+    """An internal error gives a 500 response that reveals no details, and is counted in the metrics."""
+    # Break the handler: calling None raises a `TypeError`.
     monkeypatch.setattr(app_module, "value_of", None)
     with TestClient(asgi(d), base_url=BASE, raise_server_exceptions=False) as client:
         assert "NoneType" not in assert_problem(client.put("/kv/k", content="v"), "internal", 500)

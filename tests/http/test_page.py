@@ -129,7 +129,8 @@ def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
 
 
 def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monkeypatch):
-    """It waits for the leader's answer, even if that takes longer than the rest of the page."""
+    """On a follower, the first event of `/live` has complete details of all members. The stream waits for the leader's
+    answer, even if that takes longer than the rest of the page."""
     members = ReplicatedDict.members
     monkeypatch.setattr(ReplicatedDict, "members", lambda d: time.sleep(0.2) or members(d))
     monkeypatch.setattr(streams, "READ_WITHIN", 60)
@@ -142,7 +143,8 @@ def test_the_first_event_of_a_follower_has_all_about_the_members(tmp_path, monke
 
 
 def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
-    """After a count of one second, it pauses for fifty. A dict that hasn't changed is not counted again."""
+    """If counting the keys by prefix takes one second, the status page doesn't count again for fifty seconds. A dict
+    that hasn't changed is not counted again at all."""
     now = [0.0]
     count = prefixes.largest_prefixes_of
     monkeypatch.setattr(prefixes, "clock", lambda: now[-1])
@@ -155,11 +157,13 @@ def test_an_open_page_counts_the_keys_rarely(d, monkeypatch):
         assert largest.found[0].keys == keys
     now.append(1000)
     largest.refresh()
+    # Another count would have advanced the clock.
     assert now[-1] == 1000
 
 
 def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
-    """The same goes for the quotas, also in the metrics. The page is served by a program without a copy."""
+    """With an access token, the status page and the metrics show only the prefixes and quotas that the token may read,
+    and no connected programs. Here the page is served by a client without a local copy."""
     with (
         node_and_token(tmp_path) as (node, token),
         ReplicatedDict.connect(node.status().address, secret=SECRET, copy=False, timeout=60) as d,
@@ -167,8 +171,8 @@ def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
     ):
         for prefix in ("", "app/inner/", "other/"):
             d.set_quota(prefix, 2**20)
-        with EventSource(port, path="/live", token=TOKEN) as own:
-            wait_until(lambda: (page := own.message())["prefixes_as_of"] and page["clients"], "all is shown")
+        with EventSource(port, path="/live", token=TOKEN) as unrestricted:
+            wait_until(lambda: (page := unrestricted.message())["prefixes_as_of"] and page["clients"], "all is shown")
             with EventSource(port, path="/live", token=token) as limited:
                 page = limited.message()
         assert {each["prefix"] for each in page["prefixes"]} - {"app/inner/"} == {"app/", "flags/"}
@@ -180,32 +184,32 @@ def test_a_token_sees_only_its_prefixes_and_no_programs(tmp_path):
 
 def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
-    looked: list[Live] = []
+    queries: list[Live] = []
     monkeypatch.setattr(streams, "EVERY", 0.05)
     monkeypatch.setattr(streams, "CHANGE_POLL", 0.01)
     describe = Live._describe
 
     def counted(self: Live) -> object:
-        looked.append(self)
+        queries.append(self)
         return describe(self)
 
     monkeypatch.setattr(Live, "_describe", counted)
     with ExitStack() as stack:
         sources = [stack.enter_context(EventSource(port, path="/live")) for _ in range(10)]
         for _ in range(5):
-            before = len(looked)
+            before = len(queries)
             for source in sources:
                 source.message()
-            assert len(looked) - before <= 3
+            assert len(queries) - before <= 3
 
-    def quiet() -> bool:
-        before = len(looked)
+    def is_quiet() -> bool:
+        before = len(queries)
         time.sleep(0.3)
-        return len(looked) == before
+        return len(queries) == before
 
-    wait_until(quiet, "the node is no longer queried")
-    with EventSource(port, path="/live") as again:
-        assert again.message()["status"]["keys"] == 0
+    wait_until(is_quiet, "the node is no longer queried")
+    with EventSource(port, path="/live") as new_source:
+        assert new_source.message()["status"]["keys"] == 0
 
 
 def test_a_stream_reports_that_its_node_has_stopped(d: Dict) -> None:
@@ -232,21 +236,23 @@ def test_mounted_in_another_application(d: Dict, monkeypatch: pytest.MonkeyPatch
     d["a/b"] = "value"
     app = Starlette(routes=[Mount("/store", asgi(d, token=TOKEN))])
     client = TestClient(app, base_url="http://localhost")
-    shown = {"Authorization": f"Bearer {TOKEN}"}
+    headers = {"Authorization": f"Bearer {TOKEN}"}
     assert 'src="page/page.js"' in client.get("/store").text
     assert client.get("/store/page/page.js").status_code == 200
     assert client.get("/store/healthz").status_code == 200
     assert_problem(client.get("/store/kv/a/b"), "bad-token")
-    assert client.get("/store/kv/a%2Fb", headers=shown).text == "value"
-    assert client.put("/store/kv/c", content="new", headers=shown).status_code == 204
-    figures = client.get("/store/metrics", headers=shown).text
-    assert 'method="PUT",route="/kv/{key}",status="204"' in figures
-    assert 'route="/page/{file}"' in figures
+    assert client.get("/store/kv/a%2Fb", headers=headers).text == "value"
+    assert client.put("/store/kv/c", content="new", headers=headers).status_code == 204
+    metrics = client.get("/store/metrics", headers=headers).text
+    assert 'method="PUT",route="/kv/{key}",status="204"' in metrics
+    assert 'route="/page/{file}"' in metrics
     assert client.get("/other").text == "Not Found"
     assert d["c"] == "new"
 
 
 def test_a_dict_without_a_copy_shows_its_locks_and_queues_and_an_outage(tmp_path: Path) -> None:
+    """The status page of a client without a local copy shows locks and failed jobs, and shows that there is no leader
+    once its node is closed."""
     with (
         cluster(tmp_path, 1) as (node,),
         ReplicatedDict.connect(str(node.status().address), copy=False, timeout=60, **credentials()) as d,

@@ -90,7 +90,9 @@ def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
     """Use the browser with an empty tab and a wide screen, and check that its console stays empty."""
     browser = Browser(chromium)
     chromium.get("about:blank")
-    browser.hosts(), browser.complaints()
+    # Discard the requests and console messages of earlier tests.
+    browser.hosts()
+    browser.complaints()
     try:
         yield browser
         assert browser.complaints() == []
@@ -110,19 +112,19 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
     # With this timeout, a busy machine causes no election. The followers still notice a killed leader at once.
     with three(tmp_path, flags="--election-timeout 5") as (nodes, urls), tab(chromium) as browser:
         leader = leader_of(urls)
-        shown = (leader + 1) % 3
+        page_node = (leader + 1) % 3
         addresses = [str(status(url)["address"]) for url in urls]
         learner = {"address": free_addresses(1)[0], "join": addresses[leader], "voter": False}
         with ReplicatedDict[str, str](tmp_path / "holder", **learner) as holder:  # type: ignore[arg-type]
             held = holder.lock("backup", info="nightly")
             assert held.acquire()
-            chromium.get(f"{urls[shown]}/")
+            chromium.get(f"{urls[page_node]}/")
             browser.driver.execute_script("window.sameDocument = true")
             browser.shows("#locks tbody tr", "backup")
             browser.shows("#locks tbody tr", "nightly")
             wait_until(lambda: len(browser.texts("#members tbody tr")) == 4, "all members are there", 30)
             rows = browser.texts("#members tbody tr")
-            assert {row.split()[0] for row in rows} >= {addresses[number] for number in range(3) if number != shown}
+            assert {row.split()[0] for row in rows} >= {addresses[number] for number in range(3) if number != page_node}
             browser.shows("#members tbody tr", "this node")
             browser.shows("#members tbody td:last-child", " ms")
             assert named_leader(rows) == [addresses[leader]]
@@ -130,26 +132,27 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             browser.shows("#voter-count", "failure tolerance 1")
 
             nodes[leader].end(signal.SIGKILL)
-            seen: list[str] = []
+            shown_leaders: list[str] = []
 
-            def follows() -> bool:
-                seen[:] = named_leader(browser.texts("#members tbody tr"))
-                assert len(seen) <= 1
+            def shows_another_leader() -> bool:
+                shown_leaders[:] = named_leader(browser.texts("#members tbody tr"))
+                assert len(shown_leaders) <= 1
                 assert "not reach" not in browser.text("#notice")
-                return bool(seen) and seen != [addresses[leader]]
+                return bool(shown_leaders) and shown_leaders != [addresses[leader]]
 
-            wait_until(follows, "the page names another leader")
+            wait_until(shows_another_leader, "the page names another leader")
             elected = addresses[leader_of(urls)]
-            assert seen == [elected]
+            assert shown_leaders == [elected]
             browser.shows("#elections li", elected)
             notice = f"no connection to {addresses[leader]}. Writes continue as long as 2 of the 3 voters"
             browser.shows("#notice", notice)
             browser.shows("#voter-count", "failure tolerance 0")
             assert browser.driver.execute_script("return window.sameDocument") is True
-            assert browser.hosts() == {urls[shown].removeprefix("http://")}
+            assert browser.hosts() == {urls[page_node].removeprefix("http://")}
             held.release()
 
-            nodes[3 - leader - shown].end(signal.SIGKILL)
+            # Kill the third voter, too. The node that serves the page is then alone.
+            nodes[3 - leader - page_node].end(signal.SIGKILL)
             browser.shows("#notice", "No majority")
             wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "no leader is shown", 30)
 
@@ -157,29 +160,31 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
 def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
     """The page shows which member is a standby, and why the votes have moved. Standbys don't make a majority."""
     addresses = free_addresses(5)
-    same: dict[str, Any] = {"discover": addresses, "zone": "rack-1", "options": Options(durability="process")}
+    settings: dict[str, Any] = {"discover": addresses, "zone": "rack-1", "options": Options(durability="process")}
     with ExitStack() as stack:
         nodes = {
-            address: stack.enter_context(ReplicatedDict(tmp_path / str(number), address=address, **same))
+            address: stack.enter_context(ReplicatedDict(tmp_path / str(number), address=address, **settings))
             for number, address in enumerate(addresses)
         }
         wait_until(lambda: all(len(d.status().standbys) == 2 for d in nodes.values()), "all are members")
-        shown, lost, other = (each.address for each in nodes[addresses[0]].members() if each.voter)
-        with serving(nodes[shown]) as (port, _), tab(chromium) as browser:
+        page_node, closed_voter, third_voter = (each.address for each in nodes[addresses[0]].members() if each.voter)
+        with serving(nodes[page_node]) as (port, _), tab(chromium) as browser:
             chromium.get(f"http://localhost:{port}/")
             browser.shows("#members-title", "the leader keeps 3 voters")
             assert sum("standby" in row for row in browser.texts("#members tbody tr")) == 2
             assert browser.text("#changes-card") == ""
 
-            nodes[lost].close()
-            browser.shows("#changes li:first-child", f"{lost} lost its vote, because it was closing")
-            browser.shows("#changes li:last-child", f"became a voter, because {lost} was closing")
+            nodes[closed_voter].close()
+            browser.shows("#changes li:first-child", f"{closed_voter} lost its vote, because it was closing")
+            browser.shows("#changes li:last-child", f"became a voter, because {closed_voter} was closing")
             rows = browser.texts("#members tbody tr")
-            assert any(lost in row and "standby" in row for row in rows) and not any("learner" in row for row in rows)
+            assert any(closed_voter in row and "standby" in row for row in rows) and not any(
+                "learner" in row for row in rows
+            )
             assert all("rack-1" in row for row in rows) and browser.fits(360)
 
-            promoted = nodes[shown].status().member_changes[0].address
-            for address in (other, str(promoted)):
+            promoted = nodes[page_node].status().member_changes[0].address
+            for address in (third_voter, str(promoted)):
                 runner_of(nodes[address]).close(farewell=False)
             browser.shows("#notice", "No majority: 1 of the 3 voters can be reached")
 
@@ -247,7 +252,8 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
 
 
 def test_the_page_says_that_other_members_may_have_programs(tmp_path, chromium):
-    """Otherwise the page of a node without programs would suggest that nobody uses the cluster."""
+    """The page of a node without programs points to `replidict clients`, because other members may have some. Otherwise
+    it would suggest that nobody uses the cluster."""
     with cluster(tmp_path, 2) as nodes, serving(nodes[0]) as (port, _), tab(chromium) as browser:
         chromium.get(f"http://localhost:{port}/")
         wait_until(lambda: "none" in browser.text("#clients-title"), "the programs are shown", 30)
@@ -352,10 +358,12 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
 
 
 def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
-    """The page shows the counts of each queue, its schedules and the errors of failed jobs, all as plain text."""
+    """The page shows the counts of each queue, its schedules and the errors of failed jobs. HTML in names and errors is
+    shown as plain text."""
     jobs = d.queue("<i>mail</i>/")
     error = "<img src=x onerror=alert(1)> " + "long" * 100
-    jobs.put("bad"), jobs.put("later", delay=3600)
+    jobs.put("bad")
+    jobs.put("later", delay=3600)
     jobs.get().fail(error)
     jobs.schedule("<i>rare</i>", "job", every=9_000_000_000).close()
     with tab(chromium) as browser:
@@ -363,6 +371,7 @@ def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, 
         browser.shows("#failed tbody tr", error)
         assert browser.texts("#queues tbody tr")[0].split() == ["<i>mail</i>/", "0", "1", "0", "1"]
         browser.shows("#schedules tbody tr", "<i>rare</i>")
+        # The schedule is next due in the year 2255.
         assert "2255" in browser.texts("#schedules tbody tr")[0]
         assert not browser.texts("#failed img, #queues i, #schedules i") and browser.fits(360)
         jobs.retry(1)
@@ -370,7 +379,8 @@ def test_queues_schedules_and_failed_jobs_are_shown_as_text(d: Dict, port: int, 
 
 
 def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch):
-    """A prefix has bars for its share and its quota. Markup in a prefix or in a program's name has no effect."""
+    """The page shows how much of its quota a prefix uses, and lists connected programs. HTML in a prefix or in a
+    program's name is shown as plain text."""
     markup = "<img src=x><b>bold"
     monkeypatch.setattr(link, "program_name", lambda: markup)
     with (
@@ -390,7 +400,8 @@ def test_prefixes_and_programs_are_shown_as_text(tmp_path, chromium, monkeypatch
 
 
 def test_the_share_of_a_growing_prefix_does_not_shrink_between_counts(d, port, chromium, monkeypatch):
-    """Its size at the last count is compared with the dict's size at that time."""
+    """The page compares a prefix's size at the last count with the dict's size at that time. So a prefix that holds all
+    keys still shows 100% after the dict has grown."""
     monkeypatch.setattr("replidict.http.prefixes.PAUSE_FACTOR", 1e12)
     d["cache/0"] = 0
     with tab(chromium) as browser:

@@ -45,7 +45,7 @@ pytestmark = pytest.mark.slow
 
 @contextmanager
 def solo(root: Path, *arguments: str, host: str = "") -> Iterator[tuple[Serve, int, str]]:
-    """Start a node that founds a cluster, and serves HTTP on `host`. Yields the node, its Raft port and its URL."""
+    """Start a node that creates a cluster, and serves HTTP on `host`. Yields the node, its Raft port and its URL."""
     raft, http = ports(2)
     node = Serve(root, "solo", "--addr", f"localhost:{raft}", "--http", f"{host}:{http}", "--bootstrap", *arguments)
     with all_closed([node]):
@@ -53,19 +53,19 @@ def solo(root: Path, *arguments: str, host: str = "") -> Iterator[tuple[Serve, i
         yield node, int(raft), f"http://127.0.0.1:{http}"
 
 
-def reads(url: str, key: str, value: str) -> None:
+def wait_for_value(url: str, key: str, value: str) -> None:
     """Wait until a plain GET on this node returns the value."""
     wait_until(lambda: curl(f"{url}/kv/{key}") == value, f"{url} has {key}={value}")
 
 
 def test_the_exercise(tmp_path: Path) -> None:
-    """One node founds a cluster and two join. When the leader is killed, the others go on, and when it is back, every
-    node has every write."""
+    """One node creates a cluster and two join. When the leader is killed, the others continue, and after its restart
+    every node has every write."""
     with three(tmp_path) as (nodes, urls):
         assert curl("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == ""
         assert curl(f"{urls[0]}/kv/hello") == "distributed"
         for url in urls:
-            reads(url, "hello", "distributed")
+            wait_for_value(url, "hello", "distributed")
 
         leading = leader_of(urls)
         following = [url for number, url in enumerate(urls) if number != leading]
@@ -84,7 +84,7 @@ def test_the_exercise(tmp_path: Path) -> None:
 
         nodes[leading].start()
         assert "has a node already" in nodes[leading].log
-        reads(urls[leading], "hello", "still works")
+        wait_for_value(urls[leading], "hello", "still works")
         is_ready(urls[leading])
         assert curl(f"{urls[leading]}/kv") == '{"keys": ["1", "hello"], "next": null}\n'
         states = [status(url) for url in urls]
@@ -92,7 +92,8 @@ def test_the_exercise(tmp_path: Path) -> None:
 
 
 def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
-    """One member is in this position whenever all machines have the same `--join`."""
+    """An existing member starts although `--join` names its own address, as happens when all machines use the same
+    `--join`."""
     with solo(tmp_path) as (founder, raft, _):
         assert founder.end(signal.SIGTERM) == 0
     node = Serve(tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{ports(1)[0]}", f"--join=localhost:{raft}")
@@ -101,32 +102,34 @@ def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
 
 
 def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
-    """The command shows why the node has no leader. With `--join`, the same directory enters the cluster."""
+    """If a new node is started with `--peer` for a node that already has a cluster, its log and `status` say to use
+    `--join`. With `--join`, the same directory then enters the cluster."""
     with solo(tmp_path) as (_, raft, _):
-        own, http = ports(2)
-        addresses = f"--addr=localhost:{own}", f"--http=:{http}"
-        founder = Serve(tmp_path, "new", *addresses, f"--peer=localhost:{raft}")
-        joiner = Serve(tmp_path, "new", *addresses, f"--join=localhost:{raft}")
-        with all_closed([founder, joiner]):
-            founder.start()
-            wait_until(lambda: f"join=localhost:{raft}" in founder.log, "it has found the cluster")
-            assert f"join=localhost:{raft}" in run("status", f"--node=localhost:{own}").stdout
-            assert founder.end(signal.SIGTERM) == 0
-            joiner.start()
+        port, http = ports(2)
+        addresses = f"--addr=localhost:{port}", f"--http=:{http}"
+        with_peer = Serve(tmp_path, "new", *addresses, f"--peer=localhost:{raft}")
+        with_join = Serve(tmp_path, "new", *addresses, f"--join=localhost:{raft}")
+        with all_closed([with_peer, with_join]):
+            with_peer.start()
+            wait_until(lambda: f"join=localhost:{raft}" in with_peer.log, "it has found the cluster")
+            assert f"join=localhost:{raft}" in run("status", f"--node=localhost:{port}").stdout
+            assert with_peer.end(signal.SIGTERM) == 0
+            with_join.start()
             is_ready(f"http://localhost:{http}")
 
 
 def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
-    """The command shows the wrong address. With the right one, the same directory founds the cluster."""
-    own, peer, typo, http, peers_http = ports(5)
-    addresses = f"--addr=localhost:{own}", f"--http=:{http}"
+    """If `--peer` has a wrong address, `status` shows that the node is waiting for it. After a restart with the right
+    address, the same directory forms the cluster."""
+    port, peer, typo, http, peers_http = ports(5)
+    addresses = f"--addr=localhost:{port}", f"--http=:{http}"
     mistaken = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{typo}")
     corrected = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{peer}")
-    other = Serve(tmp_path, "two", f"--addr=localhost:{peer}", f"--http=:{peers_http}", f"--peer=localhost:{own}")
+    other = Serve(tmp_path, "two", f"--addr=localhost:{peer}", f"--http=:{peers_http}", f"--peer=localhost:{port}")
     with all_closed([mistaken, corrected, other]):
         other.start()
         mistaken.start()
-        assert re.search(f"waiting for.*localhost:{typo}", run("status", f"--node=localhost:{own}").stdout)
+        assert re.search(f"waiting for.*localhost:{typo}", run("status", f"--node=localhost:{port}").stdout)
         assert mistaken.end(signal.SIGTERM) == 0
         corrected.start()
         is_ready(f"http://localhost:{http}")
@@ -144,7 +147,7 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
             leader_of(others)
             assert code("-X", "PUT", "-d", number.name, f"{others[0]}/kv/k") == 204
             nodes[leading].start()
-            reads(urls[leading], "k", number.name)
+            wait_for_value(urls[leading], "k", number.name)
 
 
 @needs_linux("limits for another process")
@@ -282,10 +285,8 @@ def test_what_it_refuses(tmp_path: Path, arguments: str, exit_status: int, messa
 
 
 def test_one_command_for_all_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same command starts a new node and an existing one.
-
-    Without --id, the node is named after the host, but its directory is not, because the host may be renamed. The
-    founders are also passed to an existing node, because it may have been founded alone."""
+    """The same `serve` command starts a new node and an existing one with the same settings, including `--peer`.
+    Without `--id`, the node is named after the host, but its directory is not, because the host may be renamed."""
     runs: list[tuple[Any, ...]] = []
     monkeypatch.setattr(server, "run", lambda *given: runs.append(given))
     monkeypatch.chdir(tmp_path)

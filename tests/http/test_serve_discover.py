@@ -16,6 +16,8 @@ from tests.support.serving import Serve, all_closed, code, curl, is_ready, ports
 @pytest.mark.slow
 @needs_many_loopbacks
 def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
+    """Three nodes with the same `--discover` list wait for each other, and say for whom. They form one cluster although
+    one is killed meanwhile. A node that has lost its disk rejoins with a new ID and gets the data."""
     port, *http = ports(4)
     addresses = [f"127.0.0.{number}:{port}" for number in (2, 3, 4)]
     urls = [f"http://localhost:{each}" for each in http]
@@ -35,18 +37,18 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
         listed = run("members", "--node", addresses[0])
         assert listed.returncode == 1 and addresses[2] in listed.stderr
         third.start()
-        first.end(signal.SIGKILL)  # at about the moment of the founding
+        first.end(signal.SIGKILL)  # at about the moment when the cluster is created
         first.start()
         for url in urls:
             is_ready(url)
         assert code("-X", "PUT", "-d", "kept", f"{urls[0]}/kv/key") < 300
-        lost = status(urls[1])["node_id"]
+        old_node_id = status(urls[1])["node_id"]
         second.end(signal.SIGKILL)
         shutil.rmtree(tmp_path / "n1.replidict")
         second.start()
         is_ready(urls[1])
         assert "kept" in curl(f"{urls[1]}/kv/key")
-        assert status(urls[1])["node_id"] != lost
+        assert status(urls[1])["node_id"] != old_node_id
         assert len({status(url)["cluster_id"] for url in urls}) == 1
 
 

@@ -120,7 +120,8 @@ def test_idle_connections_stay(hurried: None, port: int) -> None:
 
 
 def test_idle_connections_are_closed_in_the_end(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
-    """They get no response, which a load balancer could take for the answer to its next request."""
+    """The server closes idle connections after the keep-alive timeout. It sends no response then, which a load balancer
+    could mistake for the answer to its next request."""
     monkeypatch.setattr(server, "KEEP_ALIVE_SECONDS", 0.6)
     with serving(d) as (port, _), Client(port) as unused, Client(port, GET) as used:
         assert used.answer()[0] == 404
@@ -243,8 +244,8 @@ def test_malformed_requests(d: Dict, port: int) -> None:
 
 
 def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog: pytest.LogCaptureFixture) -> None:
-    """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
-    affected, and the log says why."""
+    """Above the connection limit, a new client gets a "busy" error. Far above it, the client is disconnected without a
+    response. Existing clients are not affected, and the log says why."""
     monkeypatch.setattr("replidict.http.connection._log_throttle", LogThrottle("HTTP"))
     monkeypatch.setattr("replidict.http.connection.MAX_CONNECTIONS", 5)
     monkeypatch.setattr("replidict.http.connection.MAX_REJECTED", 2)
@@ -263,7 +264,8 @@ def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog
 
 @pytest.mark.parametrize("sent", [b"", GET])
 def test_an_idle_connection_makes_room(hurried: None, monkeypatch: pytest.MonkeyPatch, port: int, sent: bytes) -> None:
-    """At the limit, it keeps new clients out no longer than a slow request could."""
+    """At the connection limit, the server closes an idle connection to make room for a new client, well before the
+    keep-alive timeout."""
     monkeypatch.setattr("replidict.http.connection.MAX_CONNECTIONS", 1)
     with Client(port, sent) as idle:
         assert not sent or idle.problem() == "key-absent"
@@ -288,6 +290,8 @@ def test_clients_that_close_their_half(port: int) -> None:
             assert (client.answer(), client.answer()) == ((204, b""), (200, b"%d" % number))
         assert client.answer() == (200, b"19")
         client.ends()
+
+    # A connection that is shut down in the middle of a request is closed, too.
     for cut in (put("/kv/cut", b"v", length=2), GET[:-2], b"", put("/kv/k", b"w") + put("/kv/cut", b"v", length=2)):
         with Client(port, cut) as client:
             client.socket.shutdown(socket.SHUT_WR)
@@ -295,7 +299,7 @@ def test_clients_that_close_their_half(port: int) -> None:
 
 
 def test_targets_with_a_host(d: Dict, port: int) -> None:
-    """If the request target names a host, that one counts, not the Host header."""
+    """If the request target is an absolute URL, its host is checked for being loopback, not the Host header."""
     d["k"] = "v"
     for target, problem in {
         "http://localhost/kv/k": None,
@@ -369,7 +373,8 @@ def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 def test_a_copy_of_a_signal_does_not_cancel_the_requests(d, monkeypatch):
-    """Only a signal that comes later stops the server a second time."""
+    """Two SIGTERMs in quick succession count as one request to stop. Only a later signal stops the server a second
+    time, which would cancel the requests in progress."""
     handlers = {}
     stops = []
     with monkeypatch.context() as patch:
@@ -406,7 +411,7 @@ def test_where_it_listens() -> None:
 
 
 def test_all_interfaces_of_a_machine_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`[::]` works there too, so that one configuration fits all machines."""
+    """On a machine without IPv6, `[::]` listens on 0.0.0.0, so that one configuration fits all machines."""
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     with listening("[::]:0") as bound:
         assert bound.getsockname()[0] == "0.0.0.0"
@@ -461,16 +466,16 @@ def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_bulkhead_is_bounded() -> None:
-    """A bulkhead limits how many calls run and how many wait, and refuses the rest. A call that waits for too long
-    never runs."""
-    go = threading.Event()
+    """A `Bulkhead`, the server's bounded thread pool, limits how many calls run and how many wait, and refuses the
+    rest. A call that waits for too long never runs."""
+    may_finish = threading.Event()
     ran: list[str] = []
 
     async def check() -> None:
         bulkhead = limits.Bulkhead("test", 1, 2)
 
         def work(name: str) -> str:
-            go.wait(30)
+            may_finish.wait(30)
             ran.append(name)
             return name
 
@@ -480,7 +485,7 @@ def test_a_bulkhead_is_bounded() -> None:
         await asyncio.sleep(0.05)
         with pytest.raises(Problem, match="too many"):
             await bulkhead.run(lambda: work("above"), 30.0)
-        go.set()
+        may_finish.set()
         assert (await first, await second) == ("first", "second")
         with pytest.raises(Problem, match="did not begin"):
             await late

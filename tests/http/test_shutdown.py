@@ -48,7 +48,7 @@ def serving(tmp_path, preparation, until):
 
 @needs_linux("a pipe that is opened again through /proc")
 def test_nobody_reads_the_log(tmp_path):
-    """The node is closed in order all the same."""
+    """If the pipe that `serve` logs to is full, SIGTERM still closes the node cleanly, and the exit status is 0."""
     with serving(tmp_path, "", b"HTTP on") as (process, _, pipe):
         with open(f"/proc/self/fd/{pipe.fileno()}", "wb", buffering=0) as own, suppress(BlockingIOError):
             os.set_blocking(own.fileno(), False)
@@ -56,11 +56,13 @@ def test_nobody_reads_the_log(tmp_path):
                 os.write(own.fileno(), b".")
         process.terminate()
         assert process.wait(60) == 0
+    # A clean close removes the write-ahead log.
     assert not (tmp_path / "d" / "replidict.db-wal").exists()
 
 
 def test_the_disk_hangs_while_the_node_is_closed(tmp_path):
-    """The exit status is that of a failed disk."""
+    """If the disk hangs while `serve` closes its node, the process says so and exits with status 5, as for a failed
+    disk."""
     with serving(tmp_path, f"{HANG}\nhurry_watchdog()\nStore.flush = hang", b"HTTP on") as (process, log, pipe):
         process.terminate()
         assert process.wait(60) == 5
@@ -69,7 +71,8 @@ def test_the_disk_hangs_while_the_node_is_closed(tmp_path):
 
 
 def test_the_disk_hangs_while_the_node_is_opened(tmp_path):
-    """The main thread is blocked then, so no signal handler can run."""
+    """If the disk hangs while `serve` opens its node, SIGTERM still ends the process after the shutdown timeout,
+    although the main thread can't run a signal handler."""
     preparation = f"{HANG}\nshutdown.SHUTDOWN_SECONDS = 0.2\nStore.load_into = hang"
     with serving(tmp_path, preparation, b"hangs") as (process, log, pipe):
         process.terminate()

@@ -15,7 +15,7 @@ from tests.support.platforms import needs_linux
 from tests.support.serving import Serve, all_closed, code
 
 
-def heard(bound: socket.socket) -> list[str]:
+def receive_notification(bound: socket.socket) -> list[str]:
     return bound.recv(4096).decode().split("\n")
 
 
@@ -39,8 +39,8 @@ def test_a_manager_that_is_gone_does_no_harm(
 @needs_linux("systemd's sockets, with their long or abstract names")
 @pytest.mark.parametrize("abstract", [False, True])
 def test_a_node_says_when_it_is_ready_and_when_it_stops(abstract: bool, tmp_path: Path) -> None:
-    """READY=1 is sent when HTTP answers, even if the other founders are missing. STOPPING=1 is sent after SIGTERM.
-    What is sent together arrives in one datagram, whether the socket has a path or an abstract name."""
+    """`serve` sends READY=1 to systemd as soon as HTTP answers, even without a majority, in one datagram with its
+    status. It sends STOPPING=1 after SIGTERM. The socket may have a path or an abstract name."""
     address = f"@replidict{tmp_path}" if abstract else str(tmp_path / "notify")
     node, missing, http = free_addresses(3)
     arguments = ["--addr", node, "--http", http, "--peer", missing]
@@ -49,10 +49,10 @@ def test_a_node_says_when_it_is_ready_and_when_it_stops(abstract: bool, tmp_path
         bound.bind(address.replace("@", "\0", 1))
         bound.settimeout(60)
         serve.start()
-        ready = heard(bound)
+        ready = receive_notification(bound)
         assert ready[0] == "READY=1"
         assert ready[1].startswith(f"STATUS=HTTP on http://{http}")
         assert code(f"http://{http}/healthz") == 200
         assert code(f"http://{http}/readyz") == 503
         assert serve.end(signal.SIGTERM) == 0
-        assert heard(bound)[0] == "STOPPING=1"
+        assert receive_notification(bound)[0] == "STOPPING=1"

@@ -88,7 +88,8 @@ def test_arguments(port: int) -> None:
 
 
 def test_waiting_reads_no_value(tmp_path: Path) -> None:
-    """A value under the empty key that can't be decoded does not affect requests that don't read it."""
+    """Listing keys with `max_staleness`, and opening a watch, work although the value under the empty key can't be
+    decoded. Waiting for a current copy must not read any value."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS, codec=Unreadable()) as d, serving(d) as (port, _):
         d[""] = "x"
         assert request(port, "GET", "/kv?max_staleness=60") == (200, b'{"keys": [""], "next": null}\n')
@@ -98,8 +99,8 @@ def test_waiting_reads_no_value(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["/watch", "/live"])
 def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If many clients connect at once, as after a restart, only the maximum number is accepted. Once they have
-    disconnected, there is room again."""
+    """If many clients open an event stream at once, only the maximum number is accepted, and the others get 503. Once
+    they have disconnected, there is room again."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 2)
     monkeypatch.setattr(streams, "MAX_PAGES", 2)
     with clients(port, [f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()] * 20) as many:

@@ -89,29 +89,29 @@ def test_nodes_are_numbered(c: Cluster) -> None:
 def test_a_killed_node_keeps_its_leases(c: Cluster) -> None:
     """If a node is killed, its dict is closed, and its leases last until they expire. A restarted node has a new dict,
     which includes later writes."""
-    _, (i, other) = leader_and_others(c)
-    dead = c[i]
-    lock = dead.lock("x", ttl=60)
+    _, (follower, other) = leader_and_others(c)
+    killed_dict = c[follower]
+    lock = killed_dict.lock("x", ttl=60)
     assert lock.acquire()
-    lease = dead.lease(ttl=60)
-    dead.set("leased", 1, lease=lease)
-    c.kill(i)
+    lease = killed_dict.lease(ttl=60)
+    killed_dict.set("leased", 1, lease=lease)
+    c.kill(follower)
     with pytest.raises(ClosedError):
-        dead["k"]
+        killed_dict["k"]
     with pytest.raises(ValueError, match="restart"):
-        c.kill(i)
+        c.kill(follower)
     assert len(c[other].locks()) == 1 and "leased" in c[other]
     c[other]["k"] = 1
-    c.restart(i)
-    assert c[i] is not dead
-    assert c[i]["k"] == 1
+    c.restart(follower)
+    assert c[follower] is not killed_dict
+    assert c[follower]["k"] == 1
     with pytest.raises(ValueError, match="kill"):
-        c.restart(i)
-    c[i].close()
-    c.restart(i)
-    assert c[i]["k"] == 1
+        c.restart(follower)
+    c[follower].close()
+    c.restart(follower)
+    assert c[follower]["k"] == 1
     c.clock.advance(61)
-    assert c[i].locks() == () and "leased" not in c[i]
+    assert c[follower].locks() == () and "leased" not in c[follower]
     with pytest.raises(LeaseLost):
         lease.check()
 
@@ -119,19 +119,19 @@ def test_a_killed_node_keeps_its_leases(c: Cluster) -> None:
 def test_a_cut_network_lets_nothing_through(c: Cluster) -> None:
     """A node that is cut off from the majority has no leader and accepts no writes, while the others go on. Each call
     to `partition` replaces the last partition, and after `heal` all nodes are equal."""
-    old, others = leader_and_others(c)
-    c.partition({old}, set(others))
+    old_leader, others = leader_and_others(c)
+    c.partition({old_leader}, set(others))
     assert c.leader() in others
     with pytest.raises((NotCommitted, OutcomeUnknown)):
-        c[old].set("lost", 1, timeout=0.05)
+        c[old_leader].set("lost", 1, timeout=0.05)
     with pytest.raises(ReadTimeout):
-        c[old].barrier(timeout=0.05)
+        c[old_leader].barrier(timeout=0.05)
     c[others[0]]["k"] = 1
-    assert "k" not in c[old]
-    assert c[old].status().connected == ()
-    c.partition([old, others[0]])
-    assert c.leader() in (old, others[0])
-    assert c[old]["k"] == 1
+    assert "k" not in c[old_leader]
+    assert c[old_leader].status().connected == ()
+    c.partition([old_leader, others[0]])
+    assert c.leader() in (old_leader, others[0])
+    assert c[old_leader]["k"] == 1
     assert c[others[1]].status().connected == ()
     c.partition()
     assert c.leader() is None
@@ -146,38 +146,38 @@ def test_a_cut_network_lets_nothing_through(c: Cluster) -> None:
 def test_a_paused_node_stands_still(c: Cluster) -> None:
     """While a node is paused, the others have another leader, and its own dict still answers plain reads. Its clock
     stands still, so it does not notice before `resume` that it has lost a lock."""
-    old, others = leader_and_others(c)
-    c[old]["k"] = 1
-    lock = c[old].lock("x", ttl=10)
+    old_leader, others = leader_and_others(c)
+    c[old_leader]["k"] = 1
+    lock = c[old_leader].lock("x", ttl=10)
     assert lock.acquire()
     held = lock.held
     assert held is not None
-    c.pause(old)
+    c.pause(old_leader)
     with pytest.raises(ValueError, match="paused"):
-        c.pause(old)
+        c.pause(old_leader)
     assert c.leader() in others
     c[others[0]]["k"] = 2
     c.clock.advance(11)
-    assert c[old]["k"] == 1
+    assert c[old_leader]["k"] == 1
     held.check()
     with c[others[0]].lock("x") as later:
         assert later.token > held.token
-        c.resume(old)
+        c.resume(old_leader)
         with pytest.raises(LockLost):
             held.check()
-        assert c[old]["k"] == 2
+        assert c[old_leader]["k"] == 2
     with pytest.raises(ValueError, match="paused"):
-        c.resume(old)
-    c.pause(old)
-    c.kill(old)
-    c.restart(old)
-    assert c[old]["k"] == 2
-    c.pause(old)  # the cluster can be closed with a paused node
+        c.resume(old_leader)
+    c.pause(old_leader)
+    c.kill(old_leader)
+    c.restart(old_leader)
+    assert c[old_leader]["k"] == 2
+    c.pause(old_leader)  # the cluster can be closed with a paused node
 
 
 def test_time_passes_at_once(c: Cluster) -> None:
-    """After `advance`, all nodes have removed the keys, leases and locks that expire in that time. The others have that
-    much less time left, and the leader still leads."""
+    """After `clock.advance`, all nodes have removed the keys and leases that expire in that time. Other keys have that
+    much less time left, and no election takes place."""
     d = c[0]
     term = d.status().term
     leases = [c[i].lease(ttl=20) for i in range(3)]
@@ -209,7 +209,8 @@ def test_time_passes_at_once(c: Cluster) -> None:
 
 
 def test_a_node_that_is_cut_off_loses_its_lease_too(c: Cluster) -> None:
-    """Time also passes for a node that can't reach the others."""
+    """`clock.advance` also moves the clock of a node that is cut off from the others, so its lease is lost after its
+    ttl."""
     c.partition({0, 1})
     c.heal()
     lease = c[2].lease(ttl=10)
@@ -247,7 +248,8 @@ def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
 
 
 def test_a_transaction_that_conflicts_runs_out_of_time(c: Cluster) -> None:
-    """The time by which a test advances the clock counts towards the timeout of all attempts together."""
+    """The time by which a test advances the clock counts towards the timeout of `transact`: two attempts of 300 seconds
+    exceed a timeout of 500."""
 
     def body(t: Transaction[str, int]) -> None:
         t["n"] = t.get("n", 0) + 1
@@ -288,7 +290,7 @@ def test_the_next_write_fails(c: Cluster) -> None:
 
 
 def test_taking_a_job_is_no_write(c: Cluster) -> None:
-    """`fail_next` affects neither `Queue.get` nor a job that is given back, but the end of a job."""
+    """`fail_next` skips `Queue.get` and giving a job back. It makes `Job.done` fail, which is a write."""
     jobs = c[0].queue("jobs/")
     jobs.put("work")
     fail_next(c[0], NotCommitted)
@@ -317,7 +319,8 @@ def test_a_lock_is_stolen(c: Cluster) -> None:
 
 
 def test_one_node_is_a_cluster_too() -> None:
-    """A cluster can have a single node. Its port stays reserved while it is down."""
+    """A `Cluster` can have a single node, whose port stays reserved while it is down. An invalid number of nodes is
+    refused."""
     with Cluster(1) as c:
         assert c.leader() == 0
         c[0].set("k", 1, ttl=5)
@@ -374,7 +377,7 @@ def test_the_plugin_loads_nothing_of_the_package() -> None:
 
 
 def test_a_port_is_not_given_out_twice_before_its_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That holds for the calls of one process, and for the workers of pytest-xdist."""
+    """`free_addresses` returns no port twice, neither within one process nor to different workers of pytest-xdist."""
     monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", "2")
     found = []
     for worker in ("gw0", "gw1"):
@@ -384,7 +387,8 @@ def test_a_port_is_not_given_out_twice_before_its_node_starts(monkeypatch: pytes
 
 
 def test_only_a_write_uses_up_a_failure():
-    """Neither closing another node does, nor a node that renews the leases of a token."""
+    """Only a program's write triggers `fail_next`. Closing another node, or renewing the leases of a token, doesn't use
+    it up."""
     with Cluster(3) as cluster:
         writer = cluster.leader()
         other = cluster[(writer + 1) % 3]

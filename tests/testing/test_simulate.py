@@ -39,28 +39,30 @@ async def fails(error: Exception) -> None:
 
 
 def test_a_lost_update_is_found_and_replayed() -> None:
-    """A read followed by a write loses an update. The same seed loses it again, with the same trace."""
+    """`simulate` finds the lost update in a program that reads a counter and then writes it. The same seed reproduces
+    the failure with the same trace."""
     failure = first_failure(lambda seed: count(seed, read_and_write))
     assert isinstance(failure.__cause__, AssertionError)
     assert f"seed {failure.seed}: check: AssertionError" in str(failure)
     assert "program 1" in str(failure)
-    with pytest.raises(SimulationFailed) as again:
+    with pytest.raises(SimulationFailed) as replayed:
         count(failure.seed, read_and_write)
-    assert again.value.trace == failure.trace
+    assert replayed.value.trace == failure.trace
 
 
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", RIGHT)
 def test_correct_programs_pass(name: str) -> None:
-    """A single command, a transaction and a comparison of revisions lose no update, and a lock of the dict has one
-    holder."""
+    """`simulate` reports no failure for correct programs: counters that use one command, a transaction or a comparison
+    of revisions, and a program that uses the dict's lock."""
     for seed in A_FEW:
         RIGHT[name](seed)
 
 
 @pytest.mark.slow
 def test_a_double_holder_is_found() -> None:
-    """A lock made with `add` has two holders if one is delayed for longer than its key lives."""
+    """`simulate` finds that a lock built from `add` and a ttl can have two holders, if one is delayed for longer than
+    the ttl."""
     failure = first_failure(lambda seed: simulate(LockOfAdd(), seed=seed))
     assert "AssertionError" in failure.why
     assert failure.why.startswith("program ")
@@ -169,8 +171,8 @@ def test_without_faults_nothing_goes_wrong() -> None:
 
 
 def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
-    """`d.sync` refuses every method that waits, before it does anything, because only simulated time could end the
-    wait. These are all methods of `ReplicatedDict` that are not listed here."""
+    """In a simulation, the blocking interface `d.sync` refuses every method that would wait, and changes nothing,
+    because only simulated time could end the wait. The test tries all methods except the plain reads."""
     ReplicatedDict(tmp_path).close()
     reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
     reads += " get_many queue stream sub ttl usage values"
@@ -209,9 +211,9 @@ def test_what_would_wait_in_real_time_is_refused(tmp_path) -> None:
 
 
 def test_errors_of_program_and_check_fail_the_run() -> None:
-    """The run fails if the program or `check` raises an error that is not the dict's, or if the program loops without
-    letting time pass. After an error of the dict, the program begins again."""
-    times: list[str] = []
+    """A simulation fails if the program or `check` raises an error that is not a `ReplidictError`, or if the program
+    loops without letting time pass. After a `ReplidictError`, the program is started again."""
+    starts: list[str] = []
 
     async def broken(d: Any, node: int, random: random.Random) -> None:
         raise ZeroDivisionError("by zero")
@@ -221,8 +223,8 @@ def test_errors_of_program_and_check_fail_the_run() -> None:
             await asyncio.sleep(0)
 
     async def refused(d: Any, node: int, random: random.Random) -> None:
-        times.append("begun")
-        if len(times) < 5:
+        starts.append("begun")
+        if len(starts) < 5:
             raise NotCommitted("on purpose")
 
     def check(dicts: list[Any]) -> None:
@@ -235,24 +237,26 @@ def test_errors_of_program_and_check_fail_the_run() -> None:
         simulate(busy, seconds=5, faults=())
     with pytest.raises(SimulationFailed, match="check: ValueError: no good"):
         simulate(refused, seconds=5, faults=(), check=check)
-    assert len(times) == 7
+    # The program was started once on each of three nodes, and again after each of its four errors.
+    assert len(starts) == 7
     with pytest.raises(SimulationFailed, match="check returned False"):
         simulate(refused, seconds=5, faults=(), check=lambda dicts: len(dicts) == 0)
 
 
 def test_errors_of_a_task_group_count_as_the_programs() -> None:
-    """If tasks end with errors of the dict, the program begins again. A failed assertion in a task fails the run."""
-    times: list[int] = []
+    """If the tasks of a task group raise errors of the dict or timeouts, the simulated program is started again. A
+    failed assertion in such a task fails the simulation."""
+    starts: list[int] = []
 
     async def program(d: Any, node: int, random: random.Random) -> None:
-        times.append(node)
+        starts.append(node)
         async with asyncio.TaskGroup() as outer, asyncio.TaskGroup() as inner:
             outer.create_task(fails(NotCommitted("on purpose")))
-            inner.create_task(fails(TimeoutError() if len(times) < 5 else AssertionError("no good")))
+            inner.create_task(fails(TimeoutError() if len(starts) < 5 else AssertionError("no good")))
 
     with pytest.raises(SimulationFailed, match="AssertionError: no good"):
         simulate(program, seconds=5, faults=())
-    assert len(times) == 5
+    assert len(starts) == 5
 
 
 @pytest.mark.parametrize("callback", [False, True])
@@ -307,7 +311,7 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
 def test_calls_fail_in_time_during_a_partition() -> None:
     """While the network is partitioned, calls raise `NotCommitted` and `OutcomeUnknown` within their timeouts, in
     simulated time."""
-    met: set[type] = set()
+    error_types: set[type] = set()
 
     async def program(d: Any, node: int, random: random.Random) -> None:
         while True:
@@ -315,13 +319,13 @@ def test_calls_fail_in_time_during_a_partition() -> None:
             try:
                 await d.set("k", node, timeout=0.5)
             except ReplidictError as error:
-                met.add(type(error))
+                error_types.add(type(error))
             assert asyncio.get_running_loop().time() - began < 15  # it may have been paused
             await asyncio.sleep(0.2)
 
     for seed in range(4):
         simulate(program, seed=seed, faults=["partition"], seconds=20)
-    assert met >= {NotCommitted, OutcomeUnknown}
+    assert error_types >= {NotCommitted, OutcomeUnknown}
 
 
 @pytest.mark.parametrize(
