@@ -32,8 +32,9 @@ d["last"] = 1
 
 @pytest.mark.parametrize(("kind", "machines"), [("folder", 3), ("s3", 2)])
 def test_all_machines_are_lost(tmp_path, kind, machines):
-    """The restored dict has all writes up to some point, including every one that was older than the lag. The keys in
-    the URL appear nowhere. A program that leaves the restored dict open exits without an error from the driver."""
+    """All machines are destroyed under load. The dict restored from the archive has all writes up to some point,
+    including every one that was older than `archive_lag`, and the URL's secret appears nowhere. With S3, a program that
+    leaves the dict open exits without an error from the driver."""
     with ExitStack() as ends:
         archive = str(tmp_path / "archive")
         settings = {}
@@ -126,7 +127,8 @@ assert sys.argv[1] in restore_command(sys.argv[1], folder, "localhost:1")
 
 
 def test_s3_gets_a_rotated_key_and_large_files_in_chunks(tmp_path):
-    """Neither an upload nor a download holds the whole file. An advised command keeps the URL's endpoint."""
+    """An S3 archive picks up a rotated access key, and neither an upload nor a download holds a whole file in memory.
+    The advised `restore` command keeps the URL's endpoint."""
     with s3_server() as settings:
         url = f"s3://bucket/dict?endpoint_url={settings['AWS_ENDPOINT_URL']}"
         settings |= {"AWS_ACCESS_KEY_ID": "", "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 KEY = Stored("k", 2.0, call=10.0, ret=10.2)
 
 
-def always(since: float, until: float) -> float:
+def no_time_without_leader(since: float, until: float) -> float:
     """There is always a leader, so the time without one is 0."""
     return 0.0
 
@@ -30,7 +30,7 @@ def always(since: float, until: float) -> float:
 )
 def test_keys_that_expire_early_or_late_are_found(went: float | None, what: str | None) -> None:
     """It is an error if a key expires before its ttl is over, more than half a second after that, or never."""
-    found = check_keys([KEY], {} if went is None else {"k": went}, [], 100.0, always)
+    found = check_keys([KEY], {} if went is None else {"k": went}, [], 100.0, no_time_without_leader)
     assert found.violations == [] if what is None else what in found.violations[0]
 
 
@@ -45,22 +45,22 @@ def test_without_a_leader_keys_may_expire_late() -> None:
 def test_what_was_not_acknowledged_may_be_missing() -> None:
     """A write whose outcome is unknown may be missing. If it was applied, its key must not expire early."""
     unknown = Stored("k", 2.0, call=10.0, ret=None)
-    assert check_keys([unknown], {}, [], 100.0, always).violations == []
-    assert check_keys([unknown], {"k": 11.0}, [], 100.0, always).violations
-    assert check_keys([KEY], {}, [], 12.0, always).violations == [], "the watchers had stopped"
+    assert check_keys([unknown], {}, [], 100.0, no_time_without_leader).violations == []
+    assert check_keys([unknown], {"k": 11.0}, [], 100.0, no_time_without_leader).violations
+    assert check_keys([KEY], {}, [], 12.0, no_time_without_leader).violations == [], "the watchers had stopped"
 
 
 def test_leases_that_end_wrongly_are_found() -> None:
     """A lease must not end or be reported lost while its holder lives, and must end in time after its death."""
     living = Granted("l", 5.0, 10.0, None)
     dead = Granted("l", 5.0, 10.0, 20.0)
-    assert check_leases([living], {}, [], 100.0, always) == []
-    assert "though its holder lived" in check_leases([living], {"l": 30.0}, [], 100.0, always)[0]
-    assert "is lost" in check_leases([living], {}, ["l"], 100.0, always)[0]
-    assert check_leases([dead], {"l": 25.0}, [], 100.0, always) == []
-    assert "though its holder lived" in check_leases([dead], {"l": 19.0}, [], 100.0, always)[0]
-    assert "5.60 s after its holder's death" in check_leases([dead], {"l": 25.6}, [], 100.0, always)[0]
-    assert "never went" in check_leases([dead], {}, [], 100.0, always)[0]
+    assert check_leases([living], {}, [], 100.0, no_time_without_leader) == []
+    assert "though its holder lived" in check_leases([living], {"l": 30.0}, [], 100.0, no_time_without_leader)[0]
+    assert "is lost" in check_leases([living], {}, ["l"], 100.0, no_time_without_leader)[0]
+    assert check_leases([dead], {"l": 25.0}, [], 100.0, no_time_without_leader) == []
+    assert "though its holder lived" in check_leases([dead], {"l": 19.0}, [], 100.0, no_time_without_leader)[0]
+    assert "5.60 s after its holder's death" in check_leases([dead], {"l": 25.6}, [], 100.0, no_time_without_leader)[0]
+    assert "never went" in check_leases([dead], {}, [], 100.0, no_time_without_leader)[0]
     assert check_kept({"k": 5}, {}) == check_kept({"k": 5}, {"k": 4}) == []
     assert check_kept({"k": 5}, {"k": 6})
 

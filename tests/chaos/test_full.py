@@ -16,4 +16,6 @@ def test_a_short_run(tmp_path: Path) -> None:
     """`DictFull` comes before any member runs out of memory, also one that gets a snapshot of the full dict."""
     found = run(tmp_path, kinds="large", memory=256, rounds=0)
     assert found["violations"] == []
+
+    # MiB, for members with 256 MiB of memory
     assert found["large"]["limit"] == 46

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 def hold(token: int, granted: float, *passed: float, pid: int = 1, released: float | None = None) -> Hold:
+    """A hold of the lock "x": its token, when it was granted, and the times at which its checks passed."""
     return Hold("x", token, pid, granted - 0.5, granted, list(passed), released)
 
 
@@ -29,7 +30,7 @@ def test_two_holders_are_found() -> None:
 
 
 def test_a_write_of_an_earlier_holder_is_found() -> None:
-    """In the order of the log, the tokens of a lock must never decrease."""
+    """The checker finds a fenced write whose token is smaller than that of an earlier write under the same lock."""
     assert check_fences({1: ("x", 1), 2: ("x", 3), 3: ("y", 2), 4: ("x", 3)}) == []
     assert check_fences({1: ("x", 1), 3: ("x", 2), 2: ("x", 3)})
 
@@ -52,11 +53,11 @@ def test_a_lock_that_a_dead_holder_keeps_is_found() -> None:
 
 def test_hand_overs_are_timed() -> None:
     """A hand-over lasts from the release until a process that was waiting has the lock, if there was no fault."""
-    one = hold(1, 1.0, 1.1, released=2.0)
-    other = hold(2, 2.25, 2.3)
-    assert Succession([one, other], [], []).after_release() == [0.25]
-    assert Succession([one, other], [], [(1.5, 1.6, frozenset([9]))]).after_release() == []
-    assert Succession([one, hold(2, 3.0)], [], []).after_release() == [], "it did not wait yet"
+    first = hold(1, 1.0, 1.1, released=2.0)
+    second = hold(2, 2.25, 2.3)
+    assert Succession([first, second], [], []).after_release() == [0.25]
+    assert Succession([first, second], [], [(1.5, 1.6, frozenset([9]))]).after_release() == []
+    assert Succession([first, hold(2, 3.0)], [], []).after_release() == [], "it did not wait yet"
 
 
 def test_a_short_run(tmp_path: Path) -> None:

@@ -25,7 +25,8 @@ def run_or_skip(root: Path, **arguments: Any) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_short_run(tmp_path: Path) -> None:
-    """After a cut in any story, the nodes start and have every acknowledged write (guarantee: Durable)."""
+    """After a simulated power cut in each scenario, the nodes start and have every acknowledged write (guarantee:
+    Durable)."""
     found = run_or_skip(tmp_path, cuts=42)
     assert found["violations"] == []
     assert found["cuts"].keys() == STORIES.keys()
@@ -33,13 +34,14 @@ def test_a_short_run(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_unsynced_writes_are_lost(tmp_path: Path) -> None:
-    """The control: a node that doesn't sync its commits loses acknowledged writes, and the test reports that."""
+    """A node that doesn't sync its commits loses acknowledged writes in a power cut, and the checker reports that. This
+    shows that the power cuts can reveal a loss."""
     found = run_or_skip(tmp_path, cuts=6, only="single", where="small writes, after an ack", durability="process")
     assert any("has lost acknowledged writes" in violation for violation in found["violations"])
 
 
 def test_a_name_needs_a_sync_of_its_own(tmp_path: Path) -> None:
-    """A synced file can vanish until its directory is synced too."""
+    """On the simulated disk, a synced file can vanish in a power cut until its directory is synced too."""
     disk = Disk()
     cut = Cut(share=0, sector_bytes=512, seed=0)
     for operation in (Link(ROOT, "/f", "f", FILE), Write(FILE, "/f", 0, b"data"), Sync(FILE, "/f")):
@@ -67,7 +69,7 @@ def test_a_write_is_torn_between_sectors(tmp_path: Path) -> None:
     ("content", "violation"), [({}, "has lost"), ({"k": b"old"}, "has lost"), ({"k": b"other"}, "nobody wrote")]
 )
 def test_the_ledger_notices_wrong_values(content: dict[str, bytes], violation: str) -> None:
-    """Only the last acknowledged value and later ones pass."""
+    """The checker's ledger accepts only a key's last acknowledged value, or one that was in flight later."""
     ledger = Ledger()
     for value in (b"old", b"acknowledged"):
         ledger.apply(Tried("k", checksum(value)))

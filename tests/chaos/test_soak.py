@@ -19,12 +19,14 @@ from tests.chaos.soak import growing, run
     ],
 )
 def test_only_lasting_growth_is_a_violation(figure, value, grows):
-    """A cache that fills up, a single step and a sawtooth are not."""
+    """The soak test's checker reports a figure that keeps growing, but not a cache that fills up, a single step or a
+    sawtooth."""
     assert bool(growing({("node", figure): [value(n) for n in range(400)]})) is grows
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_shortest_run(tmp_path):
-    """All programs make all calls, before and after a change of the members."""
+    """The shortest soak run, in which all programs make all calls before and after a change of the members, finds no
+    violation."""
     assert run(tmp_path, seconds=0, pause=0)["violations"] == []

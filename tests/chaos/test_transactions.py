@@ -36,13 +36,13 @@ def test_a_wrong_state_is_found(change: dict[str, object], what: str | None) -> 
 
 def test_wrong_transfers_are_found() -> None:
     """The checker finds a transfer that was lost, applied twice, applied though refused, or never requested."""
-    one = Transfer("one", FIRST, SECOND, 10, done=True)
+    transfer = Transfer("one", FIRST, SECOND, 10, done=True)
     content = BEGINNING | {FIRST: 90, SECOND: 110, "moved one": [FIRST, SECOND, 10]}
-    assert check_transfers(content, [one]) == []
+    assert check_transfers(content, [transfer]) == []
     assert check_transfers(content, [Transfer("one", FIRST, SECOND, 10, done=None)]) == []
-    assert "is not there" in check_transfers(BEGINNING, [one])[0]
+    assert "is not there" in check_transfers(BEGINNING, [transfer])[0]
     assert "is there" in check_transfers(content, [Transfer("one", FIRST, SECOND, 10, done=False)])[0]
-    assert "make" in check_transfers(content | {FIRST: 80, SECOND: 120}, [one])[0]
+    assert "make" in check_transfers(content | {FIRST: 80, SECOND: 120}, [transfer])[0]
     assert "nobody asked" in check_transfers(content, [])[0]
 
 

@@ -26,7 +26,7 @@ CONTENT = {"k/b": ["three", 2]}
 SNAPSHOT = (2, "snapshot", [["set", "a", ["two", 1], None], ["set", "k/b", ["one", 2], None]])
 
 
-def found(changes: list[Any], **how: Any) -> list[str]:
+def violations_of(changes: list[Any], **how: Any) -> list[str]:
     """What the checker finds wrong with this watch, when compared with a correct one."""
     right = Feed("right", changes=HISTORY, after=0, until=3)
     other = Feed("other", changes=changes, **how)
@@ -38,11 +38,11 @@ def found(changes: list[Any], **how: Any) -> list[str]:
 def test_right_watches_pass() -> None:
     """The checker accepts correct watches that start at the beginning, with a snapshot, or after a revision."""
     prefix = [change(1, ("set", "k/b", ["one", 2], None)), change(3, ("set", "k/b", ["three", 2], ["one", 2]))]
-    assert found(HISTORY, after=0, until=3) == []
-    assert found(prefix, wants=lambda key: key.startswith("k/"), after=0, until=3) == []
-    assert found([SNAPSHOT, HISTORY[2]], until=3) == []
-    assert found(HISTORY[1:], after=1, until=3) == []
-    assert found([HISTORY[0], SNAPSHOT, HISTORY[2]], after=0, until=3) == []
+    assert violations_of(HISTORY, after=0, until=3) == []
+    assert violations_of(prefix, wants=lambda key: key.startswith("k/"), after=0, until=3) == []
+    assert violations_of([SNAPSHOT, HISTORY[2]], until=3) == []
+    assert violations_of(HISTORY[1:], after=1, until=3) == []
+    assert violations_of([HISTORY[0], SNAPSHOT, HISTORY[2]], after=0, until=3) == []
     truth = Truth([Feed("right", changes=HISTORY)])
     assert check_writes(truth, [Write("one"), Write("two", 2), Write("three", 3)], ["four"]) == ([], 0)
     assert check_final(truth, CONTENT) == []
@@ -63,7 +63,7 @@ def test_right_watches_pass() -> None:
 )
 def test_wrong_watches_are_found(changes: list[Any], what: str) -> None:
     """The checker finds a change that was dropped, reported twice, out of order or in part, and a wrong snapshot."""
-    assert any(what in each for each in found(changes, after=0, until=3))
+    assert any(what in each for each in violations_of(changes, after=0, until=3))
 
 
 def test_a_wrong_watch_of_some_keys_is_found() -> None:
@@ -71,10 +71,10 @@ def test_a_wrong_watch_of_some_keys_is_found() -> None:
     wants = {"wants": lambda key: key == "a", "after": 0, "until": 3}
     first = change(1, ("set", "a", ["one", 2], None))
     second = HISTORY[1]
-    assert found([first, second, change(3, ("delete", "a", None, ["two", 1]))], **wants) == []
-    assert any("revision 3 was not delivered" in each for each in found([first, second], **wants))
-    assert any("of revision 1 it delivered" in each for each in found([HISTORY[0], second], **wants))
-    assert any("make 1 keys" in each for each in found([first, second], **wants))
+    assert violations_of([first, second, change(3, ("delete", "a", None, ["two", 1]))], **wants) == []
+    assert any("revision 3 was not delivered" in each for each in violations_of([first, second], **wants))
+    assert any("of revision 1 it delivered" in each for each in violations_of([HISTORY[0], second], **wants))
+    assert any("make 1 keys" in each for each in violations_of([first, second], **wants))
 
 
 def test_wrong_writes_are_found() -> None:

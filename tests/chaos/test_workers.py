@@ -21,7 +21,8 @@ def test_a_short_run(tmp_path: Path) -> None:
 
 
 def test_a_worker_that_is_killed_next() -> None:
-    """If a worker is killed before it has served again, its outage ends there."""
+    """In the measurement of outages, a worker that is killed before it has served again counts as down only until that
+    kill."""
     served = [(1, 0.0, 0.5), (2, 0.0, 0.5), (3, 0.0, 0.5), (4, 0.0, 0.5), (2, 1.5, 4.0)]
     kills = [Kill(0, 1, 1.0), Kill(0, 3, 6.0)]
     assert sorted(served_again(served, kills[0], kills, 5.0)) == [3.0, 5.0, float("inf")]

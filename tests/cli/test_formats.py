@@ -105,7 +105,7 @@ def test_many_objects_take_linear_time() -> None:
 
 
 def test_values_that_json_has_no_name_for() -> None:
-    """NaN and infinity can be imported as Python writes them in JSON, and so can the dates and floats of TOML."""
+    """`import` reads NaN and infinity as Python writes them in JSON, and the dates and floats of TOML."""
     assert same(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
     assert read(b"a = inf\nb = 2026-12-24") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
     assert read(b"a = 1_000.0e20\nb = 1e23") == [("a", 1e23, None), ("b", 1e23, None)]
@@ -192,7 +192,7 @@ def test_a_long_string_takes_little_memory() -> None:
 
 
 def test_lines_and_characters_that_span_chunks():
-    """It makes no difference where a chunk ends: within a character, or between CR and LF."""
+    """An export is read correctly wherever a chunk of the file ends, even within a character or between CR and LF."""
     export = (EXPORT % '{"key": "ü😀", "value": 2}').replace("\n", "\r\n").encode()
     for offset in range(30, len(export) + 1):
         padded = export.replace(b"\n", b"\n" + b" " * (CHUNK - offset), 1)
@@ -232,7 +232,8 @@ def read_time(text, tag="$datetime"):
     ],
 )
 def test_a_time_with_a_zone_keeps_its_instant(text, local):
-    """The offset counts, also in the hour that occurs twice."""
+    """A time with a zone name is imported as the instant that its offset gives, also in the hour that occurs twice.
+    Without an offset, it is local time in that zone."""
     found = read_time(f"{text}[Europe/Berlin]")
     assert found.isoformat() == local and found.tzinfo is ZoneInfo("Europe/Berlin")
 
@@ -244,6 +245,8 @@ def test_an_offset_that_contradicts_the_zone(tag, text):
 
 
 def test_a_repeated_hour_is_exported_so_that_older_releases_read_it():
+    """A datetime in the second occurrence of a repeated hour is exported with the `$msgpack` tag, which older releases
+    read correctly."""
     assert list(to_tagged(dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))) == ["$msgpack"]
 
 
@@ -272,7 +275,8 @@ DOTENV_VALUES = {
 
 @pytest.mark.parametrize("name", [".env", "conf/app.env", ".env.local", "PROD.ENV", "-"])
 def test_a_dotenv_file(name):
-    """Every value is a string, the same as python-dotenv reads, however the file was saved."""
+    """`import` reads each value of a .env file as the same string that python-dotenv reads, whatever the file's
+    encoding and line endings."""
     assert dotenv_values(stream=io.StringIO(DOTENV), interpolate=False) == DOTENV_VALUES
     for data in (DOTENV, DOTENV.rstrip().encode("utf-8-sig"), DOTENV.replace("\n", "\r\n").encode("utf-16")):
         assert read_dict(data, name) == DOTENV_VALUES
@@ -299,7 +303,7 @@ def test_any_string_can_be_quoted_in_a_dotenv_file(entries):
     ],
 )
 def test_an_invalid_dotenv_file(text, why):
-    """The error names the line, but not the value, which may be a secret."""
+    """An invalid .env file is refused. The error names the line, but not the value, which may be a secret."""
     with pytest.raises(InvalidFile, match=why) as caught:
         read(text, ".env")
     assert "hunter2" not in str(caught.value)
@@ -374,7 +378,8 @@ CONSUL = '[{"key": "app/", "flags": 0, "value": ""}, {"key": "app/python", "flag
 
 
 def test_an_export_of_etcd(capsys):
-    """Keys and values are decoded. etcd's HTTP gateway writes the same, with numbers as strings."""
+    """`import` decodes the base64 keys and values that etcdctl and etcd's HTTP gateway write, and warns that leases are
+    dropped. With `--format json`, the file is read as plain JSON."""
     expected = {"app/alive": "yes", "app/blob": b"\xff\0", "app/empty": "", "app/name": "Grüße", "app/python": "3.10"}
     assert read_dict(ETCD) == expected
     assert "1 key will not expire" in capsys.readouterr().err
@@ -384,7 +389,8 @@ def test_an_export_of_etcd(capsys):
 
 
 def test_an_export_of_consul(capsys):
-    """Values are decoded. Consul's HTTP API writes the same with capitals, and null for an empty value."""
+    """`import` decodes the base64 values that `consul kv export` and Consul's HTTP API write, and warns that flags are
+    dropped."""
     assert read_dict(CONSUL) == {"app/": "", "app/python": "3.10"}
     assert "flags are not imported, and are set on 1 key" in capsys.readouterr().err
     assert read_dict('[{"LockIndex": 0, "Key": "a", "Flags": 0, "Value": null}]') == {"a": ""}

@@ -27,14 +27,14 @@ def full(tmp_path: Path) -> Iterator[Dict]:
 
 
 def test_the_command(full: Dict) -> None:
-    """A write exits with status 5, as on a full disk, and `status` shows the size."""
+    """On a full dict, `set` and `import` exit with status 5, as on a full disk, and `status` shows the size."""
     for done in (run(full, "set", "b", "1"), run(full, "import", "-", given=json.dumps({"b": 1}).encode())):
         assert (done.exit_code, "the dict is full" in done.stderr) == (5, True), done.output
     assert " 9.8 KiB of at most 10.0 KiB (98%)\n" in out(full, "status")
 
 
 def test_http(full: Dict) -> None:
-    """A write gets 507, and the metrics show the size and the limit."""
+    """On a full dict, an HTTP write gets status 507, and the metrics show the size and the limit."""
     with client_of(full) as client:
         assert "Delete keys" in assert_problem(client.put("/kv/b", content=b"1"), "dict-full", 507)
         metrics = client.get("/metrics").text.splitlines()
@@ -46,7 +46,8 @@ def test_http(full: Dict) -> None:
     [("5000", 5000), ("500MB", 500_000_000), ("1.5 GiB", 3 << 29), ("2Gi", 2 << 30), ("half", None), ("0", None)],
 )
 def test_the_flag_of_serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, expected: int | None) -> None:
-    """It takes a size with a unit. The error for anything else names the flag."""
+    """`serve --max-dict-bytes` takes a size with an optional unit. Anything else is a usage error that
+    names the flag."""
     runs: list[tuple[Any, ...]] = []
     monkeypatch.setattr(server, "run", lambda *given: runs.append(given))
     words = ["serve", "--addr=a:1", "--http=:2", "--bootstrap", "--data", str(tmp_path), "--max-dict-bytes", text]

@@ -68,17 +68,18 @@ FILES = {
 
 @pytest.mark.parametrize(("text", "why"), FILES.values(), ids=FILES)
 def test_a_file_past_the_limits(text, why):
-    """The long ones would take minutes or gigabytes if a parser were quadratic."""
+    """A file that is too deep, too long or cut off is refused with a short message. The long ones would take minutes or
+    gigabytes if a parser were quadratic."""
     with long_ints(), pytest.raises(InvalidFile, match=why) as caught:
         list(read_entries(io.BytesIO(text.encode()), LIMITS))
     assert len(str(caught.value)) < 200
 
 
 def test_a_file_at_the_limits():
-    """The longest number and the deepest key are read."""
+    """`import` accepts a number with the most digits allowed, and a key with the deepest nesting allowed."""
     with long_ints():
         number, deep = read_entries(io.BytesIO(f"n = {DIGITS[1:]}\n{'a.' * 64}a = 1".encode()), LIMITS)
-    assert number.value == 10**MAX_DIGITS // 9 * 7
+    assert number.value == 10**MAX_DIGITS // 9 * 7  # the number consists of sevens
     assert encode_within(deep.value, 10_000)
 
 
@@ -98,7 +99,8 @@ def test_a_huge_container_is_refused_before_it_is_encoded():
     ],
 )
 def test_input_that_never_ends(node, words, beginning, most, why):
-    """The command stops reading at its limit."""
+    """Given endless input, `set` and `import` stop reading within `most` MiB, fail with the reason, and
+    write nothing."""
     endless = Endless(beginning.encode())
     refused = run(node, *words, given=io.BufferedReader(endless))
     assert refused.exit_code == 1 and re.search(why, refused.stderr)
@@ -150,7 +152,8 @@ def test_a_literal_past_the_limits(text, why):
 
 
 def test_a_literal_at_the_limits():
-    """The deepest value is read, and brackets and quotes count only outside of strings and comments."""
+    """`--literal` accepts a value with the deepest nesting allowed. Brackets and quotes inside strings and comments
+    don't count."""
     deepest = "f'(["
     for _ in range(64):
         deepest = frozenset({deepest})
@@ -172,7 +175,7 @@ TOKENS = [
 @settings(max_examples=300)
 @given(st.lists(st.sampled_from(TOKENS), max_size=12).map("".join))
 def test_any_text_is_a_literal_or_refused(text):
-    """The only error is a usage error, and its message is one short, printable line."""
+    """Any text given with `--literal` is either parsed, or refused with a usage error of one short, printable line."""
     message = ""
     try:
         read(text, True)

@@ -33,18 +33,18 @@ FOUNDERS = ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000")
 @pytest.fixture
 def killed(tmp_path: Path) -> Iterator[Path]:
     """The directory of a node that was killed in term 3, when it did not know yet which entries are committed."""
-    one = Rig(tmp_path / "n", founders=FOUNDERS)
-    one.store.member.set_vote(2, FOUNDERS[1])
-    one.perform(put("hello", "distributed"), put("k", 1), term=2)
-    one.append(put("k", 2), term=3)
-    one.store.commit()
+    rig = Rig(tmp_path / "n", founders=FOUNDERS)
+    rig.store.member.set_vote(2, FOUNDERS[1])
+    rig.perform(put("hello", "distributed"), put("k", 1), term=2)
+    rig.append(put("k", 2), term=3)
+    rig.store.commit()
     yield image(tmp_path / "n", tmp_path / "killed")
-    one.close()
+    rig.close()
 
 
 @pytest.mark.parametrize("how", ["killed", "closed", "closed, read-only"])
 def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
-    """Not a byte, name or time in the directory changes, with or without a write-ahead log."""
+    """`inspect` changes no byte, name or timestamp in the directory, with or without a write-ahead log."""
     path = killed
     (path / "lock").touch()
     if how != "killed":
@@ -64,11 +64,11 @@ def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
 
 
 def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file is read in place. It is copied only if SQLite can't create files beside it. If there is no room for the
-    copy, the error says what to do."""
+    """`inspect` reads the database in place, and copies it only if SQLite can't create files beside it. If there is no
+    room for that copy, the error says what to do."""
     monkeypatch.setattr("shutil.copyfile", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     assert inspect(killed).exit_code == 0
-    (killed / f"{FILE_NAME}-shm").symlink_to("nowhere")
+    (killed / f"{FILE_NAME}-shm").symlink_to("nowhere")  # now SQLite can't create this file
     refused = inspect(killed)
     assert refused.exit_code == 5 and "Set TMPDIR" in refused.output
     monkeypatch.undo()
@@ -76,10 +76,13 @@ def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_it_shows_what_is_there(killed: Path) -> None:
-    """Identity, term, vote, members, indices, sizes and entries are those of the node, as JSON and as text."""
-    done = json.loads(inspect(killed, "--json", "-n", "2").output)
-    assert done.pop("node_id") and done.pop("cluster_id") and done.pop("written") > 0 and len(done.pop("digest")) == 32
-    assert done == {
+    """`inspect` shows a killed node's identity, term, vote, members, indices, sizes and last entries, as JSON and as
+    text."""
+    shown = json.loads(inspect(killed, "--json", "-n", "2").output)
+    assert (
+        shown.pop("node_id") and shown.pop("cluster_id") and shown.pop("written") > 0 and len(shown.pop("digest")) == 32
+    )
+    assert shown == {
         "path": str(killed), "address": FOUNDERS[0], "voters": list(FOUNDERS), "learners": [], "term": 3,
         "voted_for": None, "first_index": 1, "last_index": 3, "last_term": 3, "committed_index": 0,
         "applied_index": 0, "revision": 0, "keys": 0, "feature_level": 1,
@@ -98,15 +101,16 @@ def test_it_shows_what_is_there(killed: Path) -> None:
 
 
 def test_a_changed_membership(killed: Path) -> None:
-    """The members are those of the last configuration in the log, which is in force even before it is committed."""
+    """`inspect` shows the members of the last configuration in the log, which is in force even before it is
+    committed."""
     with_members(killed, cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"]))
     done = json.loads(inspect(killed, "--json").output)
     assert (done["voters"], done["learners"]) == (list(FOUNDERS[:2]), ["10.0.0.9:7000"])
 
 
 def test_more_entries_than_there_are(killed: Path) -> None:
-    """If there are fewer entries than requested, all are shown. A number too large for SQLite is refused without a
-    traceback."""
+    """`inspect -n` accepts a number greater than the length of the log. One that is too large for SQLite is a usage
+    error."""
     assert inspect(killed, "-n", "1000000").exit_code == 0
     assert inspect(killed, "-n", "9" * 23).exit_code == 2
 
@@ -185,8 +189,8 @@ def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> Non
 
 
 def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
-    """A newer release raised the format's number and was killed, so the number is only in the write-ahead log. The file
-    is refused, as a node would refuse it."""
+    """If a newer release raised the format version and was killed, the new version is only in the write-ahead log.
+    `inspect` refuses the file, as a node does, and doesn't call it damaged."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
         db.execute("PRAGMA user_version = 99")
         raised = image(killed, killed.parent / "raised")
@@ -233,13 +237,13 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
     ],
 )
 def test_operations_are_described(operation: cmd.Operation, words: str) -> None:
-    """An operation is described briefly, whatever its values are."""
+    """`inspect` describes each kind of write in a few words, and shortens long keys and values."""
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [operation]))) == words
 
 
 def test_other_entries_are_described() -> None:
-    """Entries that are not writes are described, too."""
-    told: list[tuple[Any, str]] = [
+    """`inspect` also describes log entries that are not writes, batches, and commands that it doesn't know."""
+    expected: list[tuple[Any, str]] = [
         (cmd.NoOp(), "a leader begins its term"),
         (cmd.OpenSession(b"nonce"), "a session begins"),
         (cmd.RaiseLevel(3), "the feature level is 3"),
@@ -247,7 +251,7 @@ def test_other_entries_are_described() -> None:
         (cmd.Batch(1, 2, 1, [cmd.Clear()] * 5), "clear; clear; clear; and 2 more"),
         (cmd.Configuration(["a:1"], ["b:1"]), "voters a:1, learners b:1"),
     ]
-    assert [described(cmd.encode(command)) for command, _ in told] == [words for _, words in told]
+    assert [described(cmd.encode(command)) for command, _ in expected] == [words for _, words in expected]
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
     enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
@@ -255,8 +259,8 @@ def test_other_entries_are_described() -> None:
 
 @pytest.mark.parametrize("opened", ["process", "fsync"])
 def test_what_ran_without_syncs_is_judged_so(tmp_path: Path, opened: Literal["fsync", "process"]) -> None:
-    """After a run with durability="process", a damaged frame only ends the log, for `inspect` as for a node. The node
-    opens with either durability, and has what was written before the frame."""
+    """After a run with durability="process", a damaged frame in the write-ahead log counts as the end of that log, not
+    as damage. `inspect` agrees with the node, which opens with either durability and has the earlier writes."""
     torn = torn_in_the_middle(tmp_path / "n", "process")
     done = json.loads(inspect(torn, "--json").output)
     assert done["damage"] is None and 5 < done["last_index"] < 41

@@ -20,13 +20,16 @@ def node(tmp_path):
     """A node whose queue has a failed, a plain and a delayed job."""
     with cluster(tmp_path / "node", 1, timeout=30) as (found,):
         jobs = found.queue("q/")
-        jobs.put("bad", unique="u"), jobs.put("plain"), jobs.put({"to": "ann"}, priority=-2, delay=86_400, unique="v")
+        jobs.put("bad", unique="u")
+        jobs.put("plain")
+        jobs.put({"to": "ann"}, priority=-2, delay=86_400, unique="v")
         jobs.get().fail("two\nlines\x1b[31m")
         yield found
 
 
 def test_jobs_are_listed_retried_and_cancelled(node):
-    """An error stays on its line, and can't control the terminal. A job that is not there is a failure."""
+    """`jobs` lists, retries and cancels the jobs of a queue. A job's error is escaped, so it stays on one line and
+    can't control the terminal. Wrong job numbers and queue names are reported."""
     lines = out(node, "jobs", "q/").splitlines()
     assert [line.split()[:2] for line in lines[1:]] == [["1", "failed"], ["2", "waiting"], ["3", "delayed"]]
     assert all(line.isprintable() for line in lines)
@@ -35,6 +38,8 @@ def test_jobs_are_listed_retried_and_cancelled(node):
     assert out(node, "jobs", "q/", "--retry", "1") == "job 1 of 'q/' is waiting again\n"
     assert json.loads(out(node, "jobs", "q/", "--cancel", "3", "--json")) == {"done": True}
     assert node.queue("q/").counts() == (2, 0, 0, 0)
+
+    # Job 1 is no longer failed, and job 3 is gone.
     for option, number in (("--retry", "1"), ("--cancel", "3")):
         refused = run(node, "jobs", "q/", option, number)
         assert refused.exit_code == 1 and f"job {number}" in refused.stderr
@@ -46,7 +51,7 @@ def test_jobs_are_listed_retried_and_cancelled(node):
 
 
 def test_without_a_prefix_the_queues_are_listed(node):
-    """The options that concern jobs are refused."""
+    """Without a prefix, `jobs` lists the queues with their counts. Options that act on a job are then a usage error."""
     assert out(node, "jobs").splitlines()[1].split() == ["q/", "1", "1", "0", "1"]
     counts = {"prefix": "q/", "waiting": 1, "delayed": 1, "running": 0, "failed": 1}
     assert json.loads(out(node, "jobs", "--json")) == {"queues": [counts]}
@@ -54,14 +59,15 @@ def test_without_a_prefix_the_queues_are_listed(node):
 
 
 def test_times_are_shown_in_the_zone_of_their_schedule(node):
-    """The zone may have a name, or be an offset."""
+    """`jobs` shows a schedule's next run in the schedule's time zone, whether that is a name or an offset."""
     for zone in ("Asia/Tokyo", timezone(timedelta(hours=9))):
         node.queue("q/").schedule("digest", 1, cron="0 3 * * *", timezone=zone).close()
         assert out(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
 
 
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
-    """A schedule's record is not a job, here or after an import. Its name can't control the terminal."""
+    """`jobs` lists a queue's schedules apart from its jobs, also after an export and import. Control characters in a
+    schedule's name are escaped."""
     name = "two\nlines\x1b[31m"
     jobs = node.queue("q/")
     jobs.schedule(name, "job", every=9_000_000_000).close()
@@ -86,7 +92,8 @@ def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
     ids=["JSON", "pickle"],
 )
 def test_schedules_and_a_custom_codec(tmp_path, codec, when):
-    """A node without the codec shows at least the name. A value that the node can't decode hides no other record."""
+    """`jobs` lists a schedule that was written with a custom codec. A node without that codec shows at least the name,
+    and a record that can't be decoded doesn't hide the others."""
 
     def listed(node):
         assert out(node, "jobs", "q/").splitlines()[-1].startswith("tick")
@@ -104,7 +111,8 @@ def test_schedules_and_a_custom_codec(tmp_path, codec, when):
 
 
 def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
-    """Only a running job changes: it waits again. Importing twice is the same as importing once."""
+    """Jobs keep their state through `export` and `import`, except that a running job waits again. Importing twice is
+    the same as importing once."""
     jobs = node.queue("q/")
     jobs.put("running", priority=-1)
     with jobs.get():
@@ -117,6 +125,8 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
         for _ in range(2):
             out(other, "import", "-", "--prefix", "x/", given=exported)
             assert other.queue("x/q/").scan() == expected
+
+        # The name "v" still belongs to job 3. The failed job's name "u" is free, so it gets a new job.
         assert [other.queue("x/q/").put(0, unique=name) for name in "vu"] == [3, 5]
 
 
@@ -124,7 +134,7 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     "wrong", [{"key": "k"}, *({"job": job} for job in ([], {"state": "done"}, {"delay": -1}, {"error": "\udc80"}))]
 )
 def test_an_invalid_job_is_refused_with_its_line(node, wrong):
-    """Nothing is imported."""
+    """If an export has an invalid job, `import` names its line and imports nothing."""
     entry = {"key": "r/0000000000000001", "value": 1, "job": {"priority": 1}} | wrong
     refused = run(node, "import", "-", given="\n".join(map(json.dumps, (BEGIN, entry, END))).encode())
     assert refused.exit_code == 1 and "line 2" in refused.stderr and len(node) == 3

@@ -25,7 +25,8 @@ def stopped(tmp_path):
 
 
 def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
-    """They accept the node's options, and ignore the adapter's settings in the URL."""
+    """Commands reach a shared node that has no address through its `replidict://` URL. They ignore the URL's adapter
+    settings, and cause no warning about the node's options."""
     url = f"replidict://{tmp_path}/d?prefix=shop/&max_bytes=1MiB"
     with ReplicatedDict(tmp_path / "d", share=True, options=Options(durability="process")) as d:
         d.queue("mail/").put("welcome")
@@ -41,7 +42,8 @@ def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
 
 
 def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
-    """It keeps its feature level, so that a rollback stays possible."""
+    """A command can write to a dict that nobody has open. The dict keeps its feature level, so that a rollback stays
+    possible."""
     monkeypatch.chdir(stopped.parent)
     out("d", "set", "k", "new")
     assert level_of(stopped) == 6
@@ -50,15 +52,16 @@ def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
 
 
 def test_a_program_replaces_the_node_of_a_command(stopped):
-    """The program's options then apply. A command keeps its lock, and its watch continues."""
+    """If a program opens a shared dict while commands run its node, the program's options take effect. A running
+    `watch` command continues without a gap."""
     words = [sys.executable, "-m", "replidict", "watch", "--after", "1", "--node", stopped, "--timeout", "1m"]
     with (
-        LocalNode(str(stopped), {}).open(60) as of_command,
-        of_command.lock("report", ttl=60),
+        LocalNode(str(stopped), {}).open(60) as command_dict,
+        command_dict.lock("report", ttl=60),
         subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as watch,
     ):
         try:
-            of_command["k"] = "before"
+            command_dict["k"] = "before"
             assert watch.stdout.readline() == "2 set k before\n"
             with ReplicatedDict(stopped, share=True, options=Options(max_value_bytes=100), timeout=60) as d:
                 d["k"] = "after"
@@ -69,9 +72,10 @@ def test_a_program_replaces_the_node_of_a_command(stopped):
 
 
 def test_a_program_without_share_replaces_it_too(stopped):
-    """A command must never keep the directory's program from starting. A second program is still refused."""
-    with LocalNode(str(stopped), {}).open(60) as of_command:
-        of_command["k"] = "before"
+    """A program without `share=True` can open a directory whose node a command is running. A second program is still
+    refused."""
+    with LocalNode(str(stopped), {}).open(60) as command_dict:
+        command_dict["k"] = "before"
         with ReplicatedDict(stopped) as d:
             assert d["k"] == "before"
             with pytest.raises(InUseError):
@@ -79,7 +83,8 @@ def test_a_program_without_share_replaces_it_too(stopped):
 
 
 def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, monkeypatch):
-    """Such a node is still loading the dict, or is about to stop."""
+    """A program that finds the directory locked by a command's provisional node keeps asking until the lock is
+    released. Such a node may still be loading the dict, or about to stop."""
     loading = Directory(stopped)
     loading.lock.set_provisional(True)
     asked = []
@@ -91,11 +96,12 @@ def test_a_program_waits_for_a_provisional_node_that_cannot_answer_yet(stopped, 
         return b"", []
 
     monkeypatch.setattr(opening, "_ask", ask)
-    opening.locked(stopped).close()
+    opening.locked(stopped).close()  # returns after the third attempt instead of raising
 
 
 def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
-    """They outlast a reboot. A URL overrides them, but only for its own command."""
+    """A command that runs a stopped dict's node uses the limits that the dict's program last set, even after a reboot.
+    A URL overrides them, but only for its own command."""
     path = tmp_path / "d"
     monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", lambda: None)
     with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:
@@ -106,7 +112,8 @@ def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
 
 
 def test_the_size_limit_of_an_earlier_release_is_kept(tmp_path):
-    """Such a release has recorded it only in the database."""
+    """A command respects a stopped dict's size limit even if that is recorded only in the database, as earlier releases
+    did."""
     with ReplicatedDict(tmp_path, options=Options(max_dict_bytes=100_000)) as d:
         d["k"] = "v"
     (tmp_path / last_run.NAME).unlink()
@@ -122,7 +129,8 @@ class _Reversed:
 
 
 def test_a_program_converts_the_values_of_its_codec(tmp_path):
-    """The node process doesn't have that codec."""
+    """`get` on a shared dict's directory shows a value that was written with a custom codec. The program decodes it,
+    because the node process doesn't have the codec."""
     with ReplicatedDict(tmp_path / "d", share=True, codec=_Reversed()) as d:
         d["k"] = "value"
         assert out(str(tmp_path / "d"), "get", "k").strip() == "value"
@@ -130,7 +138,8 @@ def test_a_program_converts_the_values_of_its_codec(tmp_path):
 
 @pytest.mark.parametrize("share", [True, False])
 def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
-    """Only a shared one needs no credentials. Those of a URL beat the environment, and a token keeps its limits."""
+    """A command reaches a running cluster member by its directory or URL, and needs credentials unless the member is
+    shared. A URL's credentials override the environment, and a token keeps its limits."""
     (address,) = free_addresses(1)
     path = str(tmp_path / "d")
     secret = tmp_path / "secret"
@@ -141,6 +150,8 @@ def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
         assert "may not write" in run(path, "set", "k", "v", REPLIDICT_TOKEN=token).stderr
         for url in (f"replidict://{path}?address={address}", f"replidict://?connect={address}"):
             out(f"{url}&secret_file={secret}", "set", "k", "v", REPLIDICT_TOKEN=token)
+
+    # When the member has stopped, the command fails, even if another node has taken its address.
     assert run(path, "keys").exit_code == 6
     with ReplicatedDict(tmp_path / "other", address=address):
         assert "another one has its address" in run(path, "set", "k", "v").stderr
@@ -148,7 +159,8 @@ def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
 
 @pytest.mark.parametrize("form", ["{}", "{}/missing", "replidict://{}/missing"])
 def test_no_dict_is_created(tmp_path, form):
-    """A typo must not look like an empty dict."""
+    """A command that is given a path without a dict fails and creates nothing, so that a typo doesn't look like an
+    empty dict."""
     for command in ("keys", "usage"):
         done = run(form.format(tmp_path), command)
         assert done.exit_code == 6 and "there is no dict in" in done.stderr
@@ -156,7 +168,8 @@ def test_no_dict_is_created(tmp_path, form):
 
 
 def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
-    """It may not be shared. Or it belongs to another user, who could not use the files that a command would add."""
+    """If a program has the directory open without `share=True`, or the directory belongs to another user, a command
+    fails and says what to do."""
     with ReplicatedDict(stopped):
         done = run(str(stopped), "keys", "--timeout", "100ms")
         assert done.exit_code == 6 and "give share=True there" in done.stderr
@@ -168,7 +181,8 @@ def test_a_node_that_cannot_be_reached_is_explained(stopped, monkeypatch):
 
 
 def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
-    """All dicts without an address have the same cluster id. The messages name the target, not the source."""
+    """`revert` refuses to write one dict's history into another dict, although all dicts without an address have the
+    same cluster id. Its messages name the target."""
     with ReplicatedDict(tmp_path / "shop", share=True) as shop:
         shop["order"] = "paid"
         done = run(str(stopped), "revert", stopped, "--at", "1", "--node", tmp_path / "shop")
@@ -179,7 +193,7 @@ def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
 
 @pytest.mark.parametrize("url", ["replidict:d", "replidict:./d?prefix=shop/"])
 def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
-    """The adapters accept these, too."""
+    """`--node` accepts a `replidict:` URL with a relative path, as the adapters do."""
     monkeypatch.chdir(stopped.parent)
     assert out(url, "get", "k").strip() == "v"
 
@@ -203,20 +217,22 @@ def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
     ],
 )
 def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest):
-    """It would have all rights."""
+    """If a URL seems to have credentials that are misspelled or misplaced, the command refuses it. Otherwise it would
+    run with all rights."""
     done = run(f"replidict://{tmp_path}{rest}", "keys")
     assert done.exit_code == 2 and "URL" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
 def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
-    """That token is the archive's own."""
+    """A command accepts a URL whose `archive=` value has a token that belongs to the archive."""
     assert out(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
 
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")
 def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
-    """That includes an option that is repeated."""
+    """A command prints one warning for each thing that it ignores: a repeated option, a URL fragment and a misspelled
+    setting."""
     done = run(f"replidict://{tmp_path}?max_dict_byte=1MB#", "keys", "--limit", "1", "--limit", "2")
     warned = [line for line in done.stderr.splitlines() if line.startswith("Warning: ")]
     for line, why in zip(warned, ["--limit is given 2 times", "from # on", "perhaps for max_dict_bytes="], strict=True):
@@ -225,6 +241,6 @@ def test_a_command_warns_once_of_each_setting_that_it_ignores(tmp_path):
 
 @pytest.mark.parametrize("form", ["redis://:{}@localhost/0", "replidct:///d?secret={}", "replidict:d?secret={}"])
 def test_an_error_does_not_repeat_the_credentials_in_a_url(form):
-    """It may end up in a log."""
+    """An error about a URL doesn't contain the URL's password or secret, because it may end up in a log."""
     done = run(form.format("hunter2hunter2"), "keys")
     assert done.exit_code and "hunter2" not in done.stderr

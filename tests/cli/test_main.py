@@ -159,7 +159,7 @@ def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
 
 
 def test_one_key_is_singular(tmp_path: Path) -> None:
-    """Whatever counts the keys of a dict says "1 key"."""
+    """`status`, `backup` and `repr` say "1 key", not "1 keys"."""
     with Cluster(1) as cluster:
         d = cluster[0]
         d["a"] = 1
@@ -169,6 +169,7 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
 
 
 def test_an_error_that_names_the_flags_itself_is_kept() -> None:
-    """The advice for an unprotected address has both spellings."""
+    """The error for an unprotected address names both `secret=` and `--secret-file`. The command keeps that text,
+    instead of replacing the argument's name with the flag."""
     with pytest.raises(click.ClickException, match=r"same secret=.*--secret-file"), errors_as_messages():
         security_for("192.0.2.1:7000", None, None, False)

@@ -34,20 +34,21 @@ def in_new_york():
     ],
 )  # fmt: skip
 def test_a_time_as_people_type_and_paste_it(text):
-    """It is local unless it names a zone."""
+    """`--at` understands the formats that people type or paste from logs. A time is local unless it names a zone."""
     assert parse_moment(text, NOW) == THEN
 
 
 @pytest.mark.parametrize("separator", "T t_-/")
 def test_the_iso_forms_that_earlier_releases_took(separator):
-    """Scripts make them with commands such as `date +%Y%m%d-%H%M%S`."""
+    """`--at` still accepts all the ISO 8601 variants that earlier releases did. Scripts make them with commands such as
+    `date +%Y%m%d-%H%M%S`."""
     for day in ("2026-12-28", "20261228", "2026-W53-1"):
         for clock in ("03:05", "0305", "030500,0", "03:05:00.0", "0805Z", "0905 +0100", "09:05:30+01:00:30"):
             assert parse_moment(day + separator + clock, NOW) == THEN
 
 
 def test_a_time_that_a_command_prints():
-    """It means the same when it is retyped without its offset."""
+    """`--at` reads back the times that commands print, even if they are retyped without the UTC offset."""
     seconds = THEN.timestamp()
     printed = [local_time(seconds), local_time(seconds)[:-6], format_time(seconds), THEN.isoformat(), str(seconds)]
     assert {parse_moment(text, NOW) for text in printed} == {THEN}
@@ -72,11 +73,11 @@ def test_a_time_that_a_command_prints():
     ],
 )
 def test_a_time_is_never_guessed(text, reason):
-    """The error gives the reason."""
+    """`--at` refuses a time that is ambiguous, in the future or malformed, and the error gives the reason."""
     with pytest.raises(click.BadParameter, match=reason):
         parse_moment(text, NOW)
 
 
 def test_a_revision_with_leading_zeros():
-    """The names of snapshots have those. Such a number is ambiguous only if it could be a time."""
+    """`--at` reads a number with leading zeros, as in the names of snapshots, as a revision if it can't be a time."""
     assert parse_moment("0099") == parse_moment("000000000099") == 99

@@ -29,13 +29,14 @@ def serve(tmp_path, monkeypatch):
 
 
 def test_every_option_can_be_set(serve):
-    """Values are written as Python prints them."""
+    """`serve --option NAME=VALUE` sets every field of `Options`, with values written as Python prints them."""
     wanted = Options(durability="process", lease_reads=True, switch_interval=None, heartbeat=0.05, max_feature_level=5)
     assert serve(*(f"--option={name}={value}" for name, value in asdict(wanted).items())) == wanted
 
 
 def test_options_combine_with_flags(serve):
-    """Sizes may have a unit, and names dashes. The command line wins over the environment."""
+    """`--option` can be combined with other flags, and overrides the environment. Its name may have dashes, and a size
+    may have a unit."""
     found = serve("--heartbeat=0.05", "--option=max-dict-bytes=2MiB", REPLIDICT_MAX_DICT_BYTES="1GB")
     assert found == Options(heartbeat=0.05, max_dict_bytes=2 << 20)
 
@@ -53,20 +54,21 @@ def test_options_combine_with_flags(serve):
     ],
 )
 def test_a_duration_may_have_units(serve, text, seconds):
-    """That goes for every kind of flag."""
+    """A duration may be a number of seconds or have units, both in a flag of its own and in `--option`."""
     found = serve("--archive-retain", text, f"--option=forget_after={text}")
     assert found.archive_retain == found.forget_after == Seconds(0)(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["3M", "1 month", "1h30", "1,5h", "1:30", "-5m", "d", ""])
 def test_a_duration_is_never_guessed(serve, text):
-    """Three minutes instead of three months would delete the archive's history."""
+    """`serve` refuses an ambiguous or malformed duration. Reading "3M" as three minutes would delete the archive's
+    history."""
     assert f"{text!r} is not a duration" in serve(f"--archive-retain={text}")
 
 
 @pytest.mark.parametrize("flag", ["--archive-retain", "--option=archive_retain"])
 def test_a_retention_of_6m_is_ambiguous(serve, flag):
-    """Backup tools read it as six months."""
+    """For `archive_retain`, "6m" gets a message that suggests "6min", because backup tools read it as six months."""
     assert "6min" in str(serve(f"{flag}=6m"))
 
 
@@ -83,7 +85,8 @@ def test_a_retention_of_6m_is_ambiguous(serve, flag):
     ],
 )
 def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, flags, read, advice):
-    """It is read as in earlier releases. Defaults and numbers with a unit get no warning."""
+    """If a number without a unit is implausible as seconds or bytes, `serve` still reads it that way, as earlier
+    releases did, and prints one warning that suggests a unit."""
     warned = []
     monkeypatch.setattr("replidict.cli.output._show_warning", lambda message, *_: warned.append(str(message)))
     assert serve(*flags) == Options(**read)
@@ -91,7 +94,8 @@ def test_a_number_that_seems_to_lack_its_unit_is_warned_of(serve, monkeypatch, f
 
 
 def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
-    """The warning doesn't point at the program's line, which Python would print with its `secret=`."""
+    """`Options(archive_retain=7)` warns that this means 7 seconds. The warning doesn't point at the program's line,
+    which Python would print along with any `secret=` in it."""
     with pytest.warns(UserWarning, match=r"7 seconds.*give timedelta\(days=7\)") as warned:
         assert Options(archive_retain=7) == Options(archive_retain=timedelta(seconds=7))
     assert len(warned) == 1 and warned[0].filename != __file__
@@ -112,5 +116,5 @@ def test_a_program_is_warned_of_a_retention_that_seems_to_be_in_days():
     ],
 )
 def test_a_mistake_is_named(serve, given, error):
-    """No node is started."""
+    """`serve` refuses an unknown, malformed or repeated `--option` with an error that names the mistake."""
     assert error in serve("--heartbeat=0.05", "--option", given)

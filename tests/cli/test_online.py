@@ -140,7 +140,8 @@ def test_a_text_that_looks_like_a_literal_is_hinted_at(nodes: list[Dict]) -> Non
 
 
 def test_a_pipe_that_gives_nothing_changes_nothing(nodes: list[Dict]) -> None:
-    """In `replidict get typo | replidict set KEY` the first command fails, and the second one must not store ''."""
+    """In `replidict get typo | replidict set KEY`, the first command fails, so `set` must not store an empty string.
+    Input from /dev/null does store one."""
     nodes[0][KEY] = "kept"
     ours, theirs = os.pipe()
     os.close(theirs)
@@ -166,7 +167,8 @@ def test_from_and_to_a_file(nodes: list[Dict]) -> None:
 
 
 def test_a_value_that_is_too_large(nodes: list[Dict]) -> None:
-    """`set` refuses it, and names the limit. A node would only disconnect a client that sends 11 MiB."""
+    """`set` refuses a value that is too large, and names the limit. That includes 11 MiB, at which a node would simply
+    disconnect the client."""
     for size in (5 * MiB, 11 * MiB):
         done = run(nodes[0], "set", KEY, given=bytes(size))
         assert done.exit_code == 1 and "the node takes 4,194,304" in done.stderr
@@ -174,7 +176,8 @@ def test_a_value_that_is_too_large(nodes: list[Dict]) -> None:
 
 
 def test_increment(nodes: list[Dict]) -> None:
-    """`increment` refuses a value that is not a number, and doesn't change it."""
+    """`increment` refuses a stored value or an amount that is not a number, and changes nothing. With `--json`, it
+    prints the sum, or null if JSON can't represent it."""
     nodes[0]["text"] = "5"
     refused = run(nodes[0], "increment", "text")
     assert refused.exit_code == 1 and "'text' is not a number" in refused.stderr
@@ -227,14 +230,14 @@ def test_keys(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -> None:
     """`--node` and REPLIDICT_NODE accept several nodes. The first that can be reached is used, and errors name all."""
-    one, two = free_addresses(2)
-    both = f"{one}, {nodes[1].status().address}"
-    assert out(both, "set", KEY, "v") == ""
-    assert out(nodes[0], "get", KEY, "--node", both) == "v\n"
-    assert out(both, "backup", tmp_path / "nightly")
-    refused = run(f"{one},{two}", "get", KEY)
-    assert refused.exit_code == 6 and one in refused.stderr and two in refused.stderr
-    assert "give only one address here" in run(nodes[0], "add", f"{one},{two}").stderr
+    down, also_down = free_addresses(2)
+    down_and_up = f"{down}, {nodes[1].status().address}"
+    assert out(down_and_up, "set", KEY, "v") == ""
+    assert out(nodes[0], "get", KEY, "--node", down_and_up) == "v\n"
+    assert out(down_and_up, "backup", tmp_path / "nightly")
+    refused = run(f"{down},{also_down}", "get", KEY)
+    assert refused.exit_code == 6 and down in refused.stderr and also_down in refused.stderr
+    assert "give only one address here" in run(nodes[0], "add", f"{down},{also_down}").stderr
 
 
 # -- the terminal and the shell -------------------------------------------------------------------------------------
@@ -263,7 +266,7 @@ def test_text_is_utf8_in_any_locale(nodes: list[Dict]) -> None:
 
 @pytest.mark.skipif(not Path("/usr/share/i18n/locales/en_US").exists(), reason="needs the sources of the locales")
 def test_text_is_utf8_in_a_latin1_locale(nodes: list[Dict], tmp_path: Path) -> None:
-    """Keys and values are stored and printed as they were given, byte for byte."""
+    """In a Latin-1 locale, the command still stores and prints keys and values as the UTF-8 that it was given."""
     subprocess.run(["localedef", "-f", "ISO-8859-1", "-i", "en_US", tmp_path / "en_US"], check=True)
     latin1 = f"LOCPATH={tmp_path} LC_ALL=en_US replidict"
     assert shell(nodes[0], f"{latin1} set é ü€").returncode == 0
@@ -302,7 +305,8 @@ def test_other_standard_streams_that_fail(nodes: list[Dict], tmp_path: Path) -> 
 
 
 def test_a_reader_that_is_gone(nodes: list[Dict]) -> None:
-    """If nobody reads the answer, a command that has changed something says so. Others end silently."""
+    """If standard output is a pipe that nobody reads, a command that has changed something says so, and exits with
+    status 4. Others exit silently with status 1."""
     nodes[0][KEY] = "v"
     done = shell(nodes[0], "(replidict increment n; echo $? >&2) | true")
     assert "may have been carried out" in done.stderr and done.stderr.endswith("\n4\n") and nodes[0]["n"] == 1
@@ -356,7 +360,7 @@ def test_locks(nodes: list[Dict]) -> None:
 
 
 def test_members_names_a_link_that_was_slow(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any node can be asked, although only the leader knows."""
+    """`members` on a follower reports a slow link, although only the leader has measured the delay."""
     monkeypatch.setattr(RaftState, "delays", lambda state: dict.fromkeys(state.peers, (1.5, 20.0)))
 
     def is_named() -> bool:
@@ -372,11 +376,11 @@ def test_a_node_removes_itself(tmp_path: Path) -> None:
     confirms that it is removed."""
     with cluster(tmp_path, timeout=30) as nodes:
         for node in (next(n for n in nodes if not n.status().is_leader), leader_of(nodes)):
-            gone = str(node.status().address)
-            assert out(gone, "remove", gone) == f"{gone} is no longer a member.\n"
+            address = str(node.status().address)
+            assert out(address, "remove", address) == f"{address} is no longer a member.\n"
         wait_until(lambda: [node.status().role for node in nodes].count("removed") == 2, "both have stopped")
-        (left,) = (node for node in nodes if node.status().role != "removed")
-        wait_until(lambda: [each.address for each in left.members()] == [left.status().address], "one is left")
+        (survivor,) = (node for node in nodes if node.status().role != "removed")
+        wait_until(lambda: [each.address for each in survivor.members()] == [survivor.status().address], "one is left")
 
 
 def test_a_transfer_that_is_done_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -430,11 +434,12 @@ def interrupted(*arguments: str, when: Callable[[], object]) -> tuple[int, str]:
 
 
 def test_ctrl_c(tmp_path: Path) -> None:
-    """After a write was sent, Ctrl-C ends with exit status 4, because it may still be applied. Before, it is 130."""
-    patient = Options(election_timeout=20)  # it keeps leading without the other node
+    """If `set` has already sent its write, Ctrl-C ends it with exit status 4, because the write may still be applied.
+    If it is still connecting, the status is 130."""
+    slow_elections = Options(election_timeout=20)  # it keeps leading without the other node
     first, second = free_addresses(2)
-    with ReplicatedDict[str, Any](tmp_path / "1", address=first, options=patient, timeout=30) as leader:
-        with ReplicatedDict[str, Any](tmp_path / "2", address=second, join=first, options=patient, timeout=30):
+    with ReplicatedDict[str, Any](tmp_path / "1", address=first, options=slow_elections, timeout=30) as leader:
+        with ReplicatedDict[str, Any](tmp_path / "2", address=second, join=first, options=slow_elections, timeout=30):
             wait_until(lambda: all(each.voter for each in leader.members()), "the other one votes")
         before = leader.status().log_entries
         status, output = interrupted(
@@ -490,16 +495,16 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
     (address,) = free_addresses(1)
     named = certificates.issue("named", "replidict.example")
     expired = certificates.issue("old", "me", expired=True)
-    mine = tmp_path / "mine.pem"
-    mine.write_bytes(Path(expired.cert).read_bytes())
-    given = ["--node", address, "--cert", str(mine), "--cert-key", str(mine), "--ca", str(certificates.ca)]
+    client_pem = tmp_path / "mine.pem"
+    client_pem.write_bytes(Path(expired.cert).read_bytes())
+    given = ["--node", address, "--cert", str(client_pem), "--cert-key", str(client_pem), "--ca", str(certificates.ca)]
 
     @click.command()
     @with_connector
     def connect_twice(connect: Callable[..., Client]) -> None:
         with pytest.raises(SecurityError):
             connect()
-        mine.write_bytes(Path(certificates.issue("operator", "operator.example").cert).read_bytes())
+        client_pem.write_bytes(Path(certificates.issue("operator", "operator.example").cert).read_bytes())
         connect(address).close()
 
     with ReplicatedDict[str, str](tmp_path / "n", address=address, tls=replace(named, names=["replidict.example"])):
@@ -518,7 +523,7 @@ def test_no_secret_is_an_option() -> None:
 
 
 def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
-    """`backup` writes a node's state to a local file that only this user can read, and `restore` founds a new cluster
+    """`backup` writes a node's state to a local file that only this user can read, and `restore` creates a new cluster
     from it. `backup` never replaces a file. If it fails, it leaves nothing behind."""
     nodes[0][KEY] = os.urandom(1_000_000)
     output = json.loads(out(nodes[0], "backup", tmp_path / "b", "--json"))
@@ -553,7 +558,8 @@ def test_a_backup_leaves_room_for_the_node(nodes: list[Dict], tmp_path: Path, mo
 
 
 def test_a_backup_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`backup` warns that the newest writes may be missing, even if the node disconnects it during the check."""
+    """Without a leader, `backup` warns that the newest writes may be missing, even if the node disconnects the command
+    while that is checking the file."""
 
     def check_slowly(path: Path) -> Snapshot:
         wait_until(lambda: not wire_of(node).clients._clients, "the node has disconnected the idle client")
@@ -588,7 +594,7 @@ def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch
 
 
 def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
-    """Progress is shown on a terminal, and never on standard output."""
+    """`backup` shows its progress on standard error if that is a terminal, and never on standard output."""
     ours, theirs = pty.openpty()
     settings = environment({"REPLIDICT_NODE": str(nodes[0].status().address)})
     done = subprocess.run(

@@ -31,7 +31,8 @@ def nodes_of(tree):
 
 
 def test_a_group_that_is_repeated_possessively_is_atomic():
-    """Python 3.11.0 to 3.11.4 match any other such group wrongly."""
+    """In the command's regular expressions, every group with a possessive quantifier is atomic. Python 3.11.0 to 3.11.4
+    match other such groups wrongly."""
     repeated = set()
     for module in pkgutil.walk_packages(replidict.cli.__path__, "replidict.cli."):
         if module.name.endswith((".watchdog", ".process_group")):  # they can't be imported on Windows

@@ -18,13 +18,14 @@ def node(tmp_path):
 
 
 def test_sizes_are_read_as_people_type_them():
-    """Units with an i are powers of 1024."""
+    """`parse_size` accepts decimal and binary units, in any case and with or without a space."""
     sizes = {"200MiB": 200 * 2**20, "200 MB": 200 * 10**6, "1.5g": 15 * 10**8, "2Ti": 2**41, "17": 17, "0.5kb": 500}
     assert {text: parse_size(text) for text in sizes} == sizes
 
 
 def test_set_list_and_remove(node):
-    """A size with a space needs no quotes, and a prefix can't control the terminal."""
+    """`quota set`, `list` and `remove` manage a quota, which limits writes while it is set. A size with a space needs
+    no quotes, and control characters in a prefix are escaped."""
     assert out(node, "quota", "set", "c/", "200", "MiB", "--evict").split()[-7:] == [
         "c/", "0", "bytes", "200.0", "MiB", "evict", "0",
     ]  # fmt: skip
@@ -38,7 +39,8 @@ def test_set_list_and_remove(node):
 
 
 def test_mistakes_are_refused(node):
-    """A bad size gets an example."""
+    """`quota set` refuses a bad size or prefix with advice, and sets nothing. A tiny size is accepted if it has a
+    unit."""
     node["c/key"] = bytes(10_000)
     for prefix, size, advice in [
         ("c/", "lots", "500MB"),
@@ -53,11 +55,12 @@ def test_mistakes_are_refused(node):
         assert done.exit_code == 2 and advice in done.stderr
     assert node.quotas() == ()
     out(node, "quota", "set", "c/", "200B", "--evict")
-    assert not node
+    assert not node  # the new quota has evicted the key
 
 
 def test_import_and_remove_say_what_they_have_evicted(node, tmp_path, caplog):
-    """Neither is expected to delete keys."""
+    """If `import` or `quota remove` makes a quota evict keys, the log says how many, because nobody expects those
+    commands to delete keys."""
     node.set_quota("c/", 3000, evict=True)
     node.set_quota("c/in/", 3000)
     node.update(dict.fromkeys(["c/a", "c/b", "c/in/a", "c/in/b"], "x" * 1000))

@@ -1,4 +1,4 @@
-"""`replidict recover`: after a quorum was lost, the most complete disk founds a new cluster."""
+"""`replidict recover`: after a quorum was lost, the most complete disk becomes a new cluster."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.command import inspect, on_disk, recover, torn_in_the_middle,
 from tests.support.storage import WAL, Failing, Rig, image, put, written
 
 
-def but_for_the_lock(path: Path) -> dict[str, Any]:
+def files_except_lock(path: Path) -> dict[str, Any]:
     """Return everything in a node's directory except the lock file, which `recover` creates if it is missing."""
     return {name: found for name, found in on_disk(path).items() if not name.endswith("/lock")}
 
@@ -42,14 +42,14 @@ def disks(tmp_path: Path, addresses: list[str]) -> list[Path]:
     third is behind both."""
     for number, address in enumerate(addresses):
         founders = [address, *(other for other in addresses if other != address)]
-        one = Rig(tmp_path / f"n{number}", founders=founders)
-        one.perform(put("k", 0))
+        rig = Rig(tmp_path / f"n{number}", founders=founders)
+        rig.perform(put("k", 0))
         if number != 2:
-            one.perform(put("k", 1), put("only here", number), term=1 + number)
+            rig.perform(put("k", 1), put("only here", number), term=1 + number)
         if number == 0:
-            one.put_many("many", 20)
+            rig.put_many("many", 20)
         image(tmp_path / f"n{number}", tmp_path / f"disk{number}")
-        one.close()
+        rig.close()
     return [tmp_path / f"disk{number}" for number in range(3)]
 
 
@@ -72,24 +72,26 @@ def test_no_revision_is_given_again(tmp_path: Path) -> None:
         nodes[0].update(a=1, b="large" * 10_000)
         nodes[0]["a"] = 2
         address = str(nodes[0].status().address)
-        lost = nodes[0].revision + 5
+        lost_revision = nodes[0].revision + 5
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
         known = {key: founder.versioned(key) for key in founder}
-        began = founder.revision
-        assert began >= int(time.time() - 600) << 20 > max(each.revision for each in known.values() if each)
+        first_revision = founder.revision
+
+        # The new revisions are derived from the clock: seconds since the epoch, times 2**20.
+        assert first_revision >= int(time.time() - 600) << 20 > max(each.revision for each in known.values() if each)
         with pytest.raises(HistoryLost):
-            founder.watch(after=lost)
-        with founder.watch(after=lost, resync=True) as watch:
+            founder.watch(after=lost_revision)
+        with founder.watch(after=lost_revision, resync=True) as watch:
             state = watch.next(10)
             assert state is not None and state.kind == "snapshot"
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
-        assert founder.revision == began
-        assert founder.set("new", 1) == began + 1
+        assert founder.revision == first_revision
+        assert founder.set("new", 1) == first_revision + 1
         with ReplicatedDict[str, Any](tmp_path / "joined", address=free_addresses(1)[0], join=address) as joined:
             joined.barrier(timeout=30)
-            assert {key: joined.versioned(key) for key in joined} == {**known, "new": Versioned(1, began + 1)}
-            assert joined.revision == began + 1
+            assert {key: joined.versioned(key) for key in joined} == {**known, "new": Versioned(1, first_revision + 1)}
+            assert joined.revision == first_revision + 1
 
 
 def test_disks_that_are_named_are_never_opened_again(disks: list[Path], addresses: list[str]) -> None:
@@ -124,9 +126,9 @@ def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: l
     address. After that, other nodes can join."""
     with ReplicatedDict[str, Any](tmp_path / "alone") as alone:
         alone["k"] = 1
-    with pytest.raises(ValueError, match="replidict recover") as told:
+    with pytest.raises(ValueError, match="replidict recover") as refusal:
         ReplicatedDict[str, Any](tmp_path / "alone", address=addresses[0], peers=addresses[1:])
-    command = str(told.value).partition("replidict recover ")[2].split()
+    command = str(refusal.value).partition("replidict recover ")[2].split()
     assert recover(*command, "--yes").exit_code == 0
     with (
         ReplicatedDict[str, Any](tmp_path / "alone", address=addresses[0]) as first,
@@ -142,7 +144,7 @@ def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: l
 def test_it_shows_the_disks_and_asks(disks: list[Path], addresses: list[str]) -> None:
     """`recover` shows the last term and index, the age and the voters of each disk, which disk is the furthest, what
     may be lost, and how many more entries it would commit. Without a yes, it changes nothing."""
-    before = [but_for_the_lock(disk) for disk in disks]
+    before = [files_except_lock(disk) for disk in disks]
     done = recover(disks[1], disks[2], answer="n\n")
     assert done.exit_code == 1
     head, first, second, *_ = done.output.splitlines()
@@ -155,7 +157,7 @@ def test_it_shows_the_disks_and_asks(disks: list[Path], addresses: list[str]) ->
     assert re.search(r"not known to be committed, which will be: [1-9]", done.output)
     assert "Continue with" in done.output
     for disk, files in zip(disks, before, strict=True):
-        assert but_for_the_lock(disk) == files
+        assert files_except_lock(disk) == files
 
 
 @pytest.mark.parametrize(
@@ -180,8 +182,8 @@ def verdict(*disks: Path) -> str:
 
 
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
-    """With the disks of half of the voters, no write is lost, unless the members have changed since: the others may
-    have removed a node that was stopped, and gone on without it."""
+    """Given the disks of exactly half of the voters, `recover` says that no write is lost unless the members have
+    changed since. The other half may have removed a stopped node, and continued without it."""
     with_members(disks[1], cmd.Configuration(addresses[:2], []))
     assert verdict(disks[1], disks[2]) == verdict(disks[1]).replace("LOST", "or the members changed after")
     assert verdict(disks[1], disks[0]) == INTACT
@@ -190,8 +192,8 @@ def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str
 
 
 def test_a_change_may_have_been_taken_back(disks: list[Path], addresses: list[str]) -> None:
-    """If the last configuration may be uncommitted, every majority of the one before it must include a named disk,
-    too."""
+    """If the last configuration may be uncommitted, `recover` says that no write is lost only if every majority of the
+    previous configuration also includes one of the given disks."""
     more = free_addresses(2)
     with_members(disks[1], cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []))
     assert verdict(disks[1], disks[2]) == "LOST"
@@ -242,7 +244,8 @@ class Interrupted(io.RawIOBase):
 
 
 def test_ctrl_c_at_the_question(disks: list[Path]) -> None:
-    """Ctrl-C is not a no: `recover` exits with the status of an interruption, and changes nothing."""
+    """Ctrl-C at the confirmation prompt ends `recover` with exit status 130, unlike answering no, and
+    changes nothing."""
     before = identity(disks[1])
     done = CliRunner().invoke(main, ["recover", str(disks[1]), str(disks[0])], input=io.BufferedReader(Interrupted()))
     assert done.exit_code == 130 and "interrupted" in done.output
@@ -268,21 +271,23 @@ def test_a_disk_without_log_entries(tmp_path: Path, addresses: list[str]) -> Non
 def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], others: list[int], may: str) -> None:
     """A recovered disk records that it was recovered, and whether writes may have been lost. `inspect` and the next
     `recover` say so, and the record survives both."""
-    old = identity(disks[1]).cluster_id
+    old_cluster_id = identity(disks[1]).cluster_id
     assert recover(disks[1], *(disks[number] for number in others), "--yes").exit_code == 0
     with ReplicatedDict[str, Any](disks[1], address=addresses[1]) as founder:
         founder["k"] = 2
     shown = inspect(disks[1])
-    assert shown.exit_code == 0 and re.search(rf"recovered .* from the cluster {old}: .*{may}", shown.output)
-    again = recover(disks[1], "--yes")
-    assert re.search(rf"{disks[1]} was itself recovered on .* from the cluster {old}: .*{may}", again.output)
+    assert shown.exit_code == 0 and re.search(rf"recovered .* from the cluster {old_cluster_id}: .*{may}", shown.output)
+    second_recovery = recover(disks[1], "--yes")
+    assert re.search(
+        rf"{disks[1]} was itself recovered on .* from the cluster {old_cluster_id}: .*{may}", second_recovery.output
+    )
     output = json.loads(inspect(disks[1], "--json").output)["recovered"]
-    assert output["cluster_id"] != old and output["certain"] == bool(others)
+    assert output["cluster_id"] != old_cluster_id and output["certain"] == bool(others)
 
 
 def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:
-    """`recover` refuses to go on with any disk but the furthest. A longer log of an earlier term is not further (Raft
-    5.4.1)."""
+    """`recover` refuses unless the disk with the most up-to-date log is named first. A longer log that ends in an
+    earlier term is less up to date (Raft 5.4.1)."""
     done = recover(disks[0], disks[1], "--yes")
     assert done.exit_code == 1
     assert f"{disks[1]} has a more complete log than {disks[0]}: name it first" in done.output
@@ -314,10 +319,10 @@ def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, m
         Rig(second, founders=free_addresses(3)).close()
     elif other == "named twice":
         second.symlink_to(first)
-    before = [but_for_the_lock(disk) for disk in (first, second)]
+    before = [files_except_lock(disk) for disk in (first, second)]
     done = recover(first, second, "--yes")
     assert done.exit_code == status and message in done.output, done.output
-    assert [but_for_the_lock(disk) for disk in (first, second)] == before
+    assert [files_except_lock(disk) for disk in (first, second)] == before
 
 
 def test_what_is_refused_itself(disks: list[Path]) -> None:
@@ -362,37 +367,39 @@ def test_a_crash_leaves_the_old_node_or_the_new_one(
     """After a crash at any point, the disk is intact, and belongs to the old cluster or to the new one. The other disks
     are superseded before that, and the command can be repeated."""
     old = identity(disks[1])
-    taken: list[list[Path]] = []
+    crash_images: list[list[Path]] = []
 
-    def photograph() -> None:
+    def copy_disks() -> None:
         """Copy the disks, as a crash at this point would leave them."""
-        root = tmp_path / f"image{len(taken)}"
-        taken.append([Path(shutil.copytree(disk, root / disk.name)) for disk in disks])
+        root = tmp_path / f"image{len(crash_images)}"
+        crash_images.append([Path(shutil.copytree(disk, root / disk.name)) for disk in disks])
 
     class Photographed(Failing):
         @override
         def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
-            photograph()
+            copy_disks()
             done = super().execute(sql, *args)
-            photograph()
+            copy_disks()
             return done
 
     monkeypatch.setattr(offline, "connect", lambda *arguments: Photographed(connect(*arguments)))
     with offline.survivors(disks[1], [disks[0], disks[2]]) as found:
         new = found.recover()
-        photograph()
+        copy_disks()
     monkeypatch.undo()
     seen = []
-    for images in taken:
-        who = identity(images[1])
-        seen.append(who)
+    for images in crash_images:
+        found_identity = identity(images[1])
+        seen.append(found_identity)
         assert (images[0] / "superseded").exists() and (images[2] / "superseded").exists()
-        if who == old:
+        if found_identity == old:
             assert recover(images[1], images[0], images[2], "--yes").exit_code == 0
         with ReplicatedDict[str, Any](images[1], address=addresses[1], timeout=30) as opened:
             assert opened.snapshot() == {"k": 1, "only here": 1}
             opened["k"] = 2
             assert opened.status().peers == ()
+
+    # The identity changes exactly once, and there are crash points on both sides of that change.
     assert seen == [old] * seen.count(old) + [new] * seen.count(new)
     assert seen.count(old) > 5 and seen.count(new) >= 2
 
@@ -419,7 +426,8 @@ def test_a_full_disk_leaves_the_old_node(disks: list[Path], monkeypatch: pytest.
 
 @pytest.mark.parametrize("interrupted", ["BEGIN IMMEDIATE", "COMMIT"])
 def test_ctrl_c(disks: list[Path], monkeypatch: pytest.MonkeyPatch, interrupted: str) -> None:
-    """After Ctrl-C, the other disks are superseded if the new cluster exists, and only then."""
+    """If Ctrl-C interrupts `recover`, the other disks are marked as superseded if, and only if, the new cluster was
+    committed."""
     old = identity(disks[1])
 
     class Interrupting(Failing):

@@ -68,7 +68,8 @@ def node(running, tmp_path, monkeypatch):
     return running
 
 
-def create(script):
+def run_sql(script):
+    """Run SQL statements in the database `shop.db`."""
     with closing(sqlite3.connect("shop.db")) as db:
         db.executescript(script)
 
@@ -100,14 +101,16 @@ def create(script):
     ],
 )
 def test_a_csv_file_means_the_same_however_it_was_saved(data):
-    """Its cells stay strings."""
+    """`import --key` reads the same rows from a CSV file whatever its separator, quoting, encoding, title lines or
+    padding. All cells stay strings."""
     assert read(data) == ROWS
 
 
 @settings(max_examples=50)
 @given(st.lists(st.text(' ,;\t|"\n\raé\u2028'), min_size=2, max_size=2), st.sampled_from(SEPARATORS))
 def test_every_cell_is_read_back(cells, separator):
-    """It may contain spaces, quotes, line breaks and any of the separators."""
+    """Whatever `csv.writer` writes is read back unchanged, including cells with spaces, quotes, line breaks and
+    separators."""
     text = io.StringIO()
     csv.writer(text, delimiter=separator).writerows([["a", "sku", "b, c"], [cells[0], "k", cells[1]]])
     assume(separator in ",;" or separator not in "".join(cells))  # such a cell may look like rows
@@ -128,7 +131,8 @@ def test_every_cell_is_read_back(cells, separator):
     ],
 )
 def test_a_row_that_resembles_a_header_is_data(data, rows):
-    """Nothing else in these files speaks for a second header."""
+    """A row that merely repeats a column's name, or consists of dashes, is imported as data if nothing else suggests a
+    second header."""
     assert read(data) == rows
 
 
@@ -151,14 +155,15 @@ def test_a_row_that_resembles_a_header_is_data(data, rows):
     ids=range(12),
 )
 def test_a_second_header_is_refused(data, line):
-    """The first was a title or a preamble, or the file has two tables."""
+    """A CSV file in which two lines look like headers is refused, and the error names both. The first may be a title,
+    or the file may have two tables."""
     with pytest.raises(InvalidFile, match=f"line {line}: this line looks like a header, but so does line 1"):
         read(data)
 
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 def test_lines_are_counted_across_chunks(ending, monkeypatch):
-    """Whichever byte a chunk ends with."""
+    """An error in a CSV file names the right line, wherever the chunks in which the file is read end."""
     data = ending.join(["sku,a", *["k,é"] * 5, ""]).encode()
     for size in range(4, 20):
         monkeypatch.setattr("replidict.cli.formats.source.CHUNK", size)
@@ -168,7 +173,8 @@ def test_lines_are_counted_across_chunks(ending, monkeypatch):
 
 
 def test_what_is_left_out_or_doubtful_gets_a_hint():
-    """Once for each cause."""
+    """Reading a CSV file gives one hint for each doubtful thing: a skipped title, a column of row numbers, a row that
+    resembles the header, and a row of totals."""
     hints = []
     rows = read_csv(["Prices\n,sku,price\n0,tea,3\n1,sku,4\n2,Total,7\n"], 1 << 20, "sku", hints.append)
     assert [entry.key for entry in rows] == ["tea", "sku", "Total"]
@@ -179,22 +185,24 @@ def test_what_is_left_out_or_doubtful_gets_a_hint():
 
 
 def test_an_index_of_pandas_is_kept_unless_it_counts_the_rows():
-    """It may be data, such as zip codes."""
+    """An unnamed first column, such as the index that pandas writes, is imported unless it just numbers the rows. It
+    may be data, such as zip codes."""
     assert read(",sku\n10115,a\n1,b\n") == {"a": {"": "10115"}, "b": {"": "1"}}
 
 
 def test_a_byte_order_mark_within_a_cell_stays():
-    """Only one at the start of a row can be from a file that was appended."""
+    """A byte order mark inside a quoted cell is kept. Only one at the start of a row can come from an appended file."""
     assert read('sku,a\nk,"x\n\ufeffy"\n') == {"k": {"a": "x\n\ufeffy"}}
 
 
 def test_a_space_within_a_name_says_nothing_of_the_cells():
-    """Only spaces around the header's separators do."""
+    """A space after a comma inside a quoted column name doesn't make the reader strip spaces from the cells. Only
+    spaces around the header's separators do that."""
     assert read('sku,"price, net"\na, 3\n') == {"a": {"price, net": " 3"}}
 
 
 def test_a_file_may_have_only_keys():
-    """Its values are then empty."""
+    """If a CSV file has only the key column, each key gets an empty dict as its value."""
     assert read("sku\na\nb\n") == {"a": {}, "b": {}}
 
 
@@ -222,13 +230,14 @@ def test_a_file_may_have_only_keys():
     ],
 )
 def test_an_ambiguous_csv_file_is_refused(data, why):
-    """The message names the line and the cause."""
+    """A CSV file that can't be read without guessing is refused, with a message that names the cause and, if possible,
+    the line."""
     with pytest.raises(InvalidFile, match=why):
         read(data)
 
 
 def test_a_csv_file_is_not_held_in_memory():
-    """So it may have any number of rows."""
+    """Reading a CSV file takes less than a quarter of its size in memory, so it may have any number of rows."""
     data = ("sku,text\n" + f"k,{'x' * 1000}\n" * 4000).encode()
     tracemalloc.start()
     try:
@@ -239,7 +248,8 @@ def test_a_csv_file_is_not_held_in_memory():
 
 
 def test_a_csv_file_is_imported_whole_or_not_at_all(node):
-    """A title is left out, but not in silence."""
+    """If a CSV file has a duplicate key, `import` writes nothing. A valid file is imported whole, with a hint if a
+    title line was skipped."""
     refused = run(node, "import", "-", "--key", "sku", given=f"{CLEAN}B,Pot,\n".encode())
     assert "line 6: duplicate key 'B', first used on line 3. Nothing was changed" in refused.stderr
     assert not node.snapshot(linearizable=True)
@@ -250,14 +260,15 @@ def test_a_csv_file_is_imported_whole_or_not_at_all(node):
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(("text", "words"), [("sku,name\na,Zoë €\n", ["--key=sku"]), ('[a]\nname = "Zoë €"\n', [])])
 def test_the_encoding_can_be_named(node, text, words, encoding):
-    """For any format. A byte order mark overrides it."""
+    """`import --encoding` applies to CSV and TOML files alike. A byte order mark overrides it."""
     out(node, "import", "-", "--encoding", "cp1252", *words, given=text.encode(encoding))
     assert node.snapshot(linearizable=True) == {"a": {"name": "Zoë €"}}
 
 
 @pytest.mark.parametrize("files", [["shop.db"], ["shop.db", "shop.db-wal"], ["shop.db", "shop.db-shm", "shop.db-wal"]])
 def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node, tmp_path, files):
-    """Its program has closed it, or it was copied with its log, or its program was killed."""
+    """`import` reads all rows of a SQLite database in WAL mode, whichever of its `-wal` and `-shm` files exist, and
+    neither adds nor removes a file in its folder."""
     with closing(sqlite3.connect("shop.db")) as db:
         db.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v); INSERT INTO t VALUES ('a', 1)")
         if len(files) == 1:
@@ -271,15 +282,17 @@ def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node,
 
 
 def test_a_database_whose_program_starts_meanwhile_is_refused(node):
-    """It is read without locks, so the rows could be from different moments."""
-    create("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v)")
+    """If another program changes a SQLite database while `import` reads it without locks, the import is refused,
+    because the rows could be from different moments."""
+    run_sql("PRAGMA journal_mode = WAL; CREATE TABLE t(k, v)")
     with pytest.raises(InvalidFile, match="has changed it"), open_table(Path("shop.db"), "t", "k"):
-        create("INSERT INTO t VALUES ('a', zeroblob(10000))")
+        run_sql("INSERT INTO t VALUES ('a', zeroblob(10000))")
 
 
 def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
-    """Whichever of its files is given. A table is laid out as by sqlitedict, and by shelve from Python 3.13 on."""
-    create(f"CREATE TABLE unnamed(key, value); INSERT INTO unnamed VALUES ('a', x'{pickle.dumps(1).hex()}')")
+    """Given any file of a sqlitedict, diskcache or shelve store, `import` writes nothing, and points to the script that
+    copies such stores."""
+    run_sql(f"CREATE TABLE unnamed(key, value); INSERT INTO unnamed VALUES ('a', x'{pickle.dumps(1).hex()}')")
     with diskcache.Cache("cache") as cache, shelve.open("own") as own, shelve.Shelf(dbm.dumb.open("dumb")) as dumb:
         for store in (cache, own, dumb):
             store["a"] = [1]
@@ -290,8 +303,9 @@ def test_a_store_of_pickles_is_refused_with_the_way_to_copy_it(node):
 
 
 def test_a_sqlite_table_keeps_its_types_and_its_names(node):
-    """Names are never taken for SQL. With a prefix, an integer key becomes a string."""
-    create(''' CREATE TABLE "a""; DROP TABLE b; --]" ("i""d" INT, "n]", twice AS (2 * "i""d"));
+    """`import --table` keeps SQLite's value types, and never treats a table or column name as SQL. With `--prefix`, an
+    integer key becomes a string."""
+    run_sql(''' CREATE TABLE "a""; DROP TABLE b; --]" ("i""d" INT, "n]", twice AS (2 * "i""d"));
         INSERT INTO "a""; DROP TABLE b; --]" VALUES (1, '007'), (2, x'ff'), (3, NULL), (4, 1.5);
         CREATE VIEW one AS SELECT 1 AS id, 'x' AS name; ''')  # fmt: skip
     out(node, "import", "shop.db", "--table", 'a"; DROP TABLE b; --]', "--key", 'i"d')
@@ -317,15 +331,16 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
     ],
 )
 def test_a_wrong_table_is_refused(node, words, why):
-    """Nothing is written."""
-    create("""CREATE TABLE users(id, name, photo); INSERT INTO users VALUES (1, 'ann', 0), (NULL, 'ann', 0);
+    """If the table, the key column or the options are wrong, `import` says why, and writes nothing."""
+    run_sql("""CREATE TABLE users(id, name, photo); INSERT INTO users VALUES (1, 'ann', 0), (NULL, 'ann', 0);
         CREATE TABLE broken AS SELECT 1 AS id, CAST(x'ff' AS TEXT) AS name""")
     assert why in run(node, "import", *words.split()).stderr
     assert not node.snapshot(linearizable=True)
 
 
 def test_an_export_to_sqlite_has_what_the_lines_have(node, tmp_path):
-    """String keys are as they are, and can be told from the others. No file is replaced."""
+    """`export --sqlite` writes the same keys, values, ttls and jobs as a plain `export`. String keys are stored as they
+    are, and others as JSON. An existing file is never replaced."""
     node.update({"1": {"price": 3}, 1: b"\xff", (1, "eu"): "007"})
     node.set("session", None, ttl=3600)
     node.queue("mail/").put("welcome", priority=2)
@@ -346,7 +361,8 @@ def test_an_export_to_sqlite_has_what_the_lines_have(node, tmp_path):
 
 @pytest.mark.parametrize("words", [[], ["--table", "entries", "--key", "key"]])
 def test_an_export_to_sqlite_imports_again(node, words):
-    """With its keys, values, ttls and jobs. SQL finds its text, and a row that SQL has spoiled is refused."""
+    """`import` restores the keys, values, ttls and jobs that `export --sqlite` wrote. If a row was edited so that its
+    value is not valid JSON, the file is refused."""
     node.update({"1": "Zoë", 1: b"\xff", (1, "é"): {2: None}, "": "\ud800", "a\0b": 1e300})
     node.set("session", None, ttl=3600)
     node.queue("mail/").put("welcome", priority=2)
@@ -357,7 +373,7 @@ def test_an_export_to_sqlite_imports_again(node, words):
         assert [*other.snapshot(linearizable=True).items()] == [*before.items()]
         assert 3000 < other.ttl("session") <= 3601 and other.ttl("1") is None
         assert [job.priority for job in other.queue("mail/").scan()] == [2]
-    create("UPDATE entries SET value = 'Zoe' WHERE value LIKE '%Zoë%'")
+    run_sql("UPDATE entries SET value = 'Zoe' WHERE value LIKE '%Zoë%'")
     assert "row 1: its value 'Zoe' is not valid JSON" in run(node, "import", "shop.db", *words).stderr
 
 
@@ -367,7 +383,8 @@ def test_an_export_to_sqlite_imports_again(node, words):
     [("export --sqlite", "formats.sqlite_tables.sync"), ("backup", "disk.check")],
 )
 def test_sigterm_leaves_no_file(node, monkeypatch, words, step):
-    """It arrives when the temporary file has been written."""
+    """If SIGTERM arrives after `export --sqlite` or `backup` has written its temporary file, the command removes that
+    file."""
 
     def terminate(path):
         assert path.exists() and callable(signal.getsignal(signal.SIGTERM))
@@ -379,7 +396,7 @@ def test_sigterm_leaves_no_file(node, monkeypatch, words, step):
 
 
 def test_an_export_that_fails_leaves_no_file(tmp_path):
-    """A part of a dict must not look like all of it."""
+    """If the connection is lost during an export to SQLite, no file is left that could be taken for the whole dict."""
 
     def cut_off():
         yield from ()
@@ -391,7 +408,8 @@ def test_an_export_that_fails_leaves_no_file(tmp_path):
 
 
 def test_a_broken_pandas_is_named(tmp_path, monkeypatch):
-    """sqlite-utils imports it."""
+    """If importing sqlite-utils fails with a binary incompatibility, the error points to pandas, which sqlite-utils
+    imports."""
     (tmp_path / "sqlite_utils.py").write_text("raise ValueError('binary incompatibility')")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "sqlite_utils", raising=False)

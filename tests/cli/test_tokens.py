@@ -78,13 +78,15 @@ WITHOUT_A_NODE = {"serve", "history", "restore", "recover", "inspect"}
 
 @pytest.fixture
 def both(tmp_path, monkeypatch):
+    """A node, and the access token "app" for it."""
     monkeypatch.chdir(tmp_path)
     with node_and_token(tmp_path) as both:
         yield both
 
 
 def test_every_command_is_listed():
-    """Each command is tried below and takes `--token-file`, unless it talks to no node."""
+    """Every command that talks to a node takes `--token-file`, and has an entry in `COMMANDS`, so that it is tested
+    with a token."""
     found = dict(main.commands)
     for group in ("token", "quota"):
         found |= {f"{group} {name}": command for name, command in found.pop(group).commands.items()}
@@ -98,7 +100,8 @@ def test_every_command_is_listed():
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_inside_and_outside_the_prefixes(both, tmp_path, name):
-    """What the token covers works, and shows nothing else. The rest ends with status 7, and changes nothing."""
+    """With a token, each command works within the token's prefixes, and shows nothing from outside them. Anything else
+    ends with exit status 7, and changes nothing."""
     if name == "lock" and sys.platform == "win32":
         pytest.skip("Windows has no process groups")
     node, token = both
@@ -118,7 +121,8 @@ def test_inside_and_outside_the_prefixes(both, tmp_path, name):
 
 
 def test_listings_have_all_that_may_be_read(both):
-    """Keys, locks and queues are filtered, not refused. The digest is left out, because it depends on all values."""
+    """With a token, listings of keys, locks and queues are filtered, not refused. Statuses have no digest, because it
+    depends on all values."""
     node, token = both
 
     def printed(*words):
@@ -134,7 +138,8 @@ def test_listings_have_all_that_may_be_read(both):
 
 
 def test_create_list_and_revoke(both, tmp_path):
-    """`create` prints nothing but the token, so its output is a token file."""
+    """`token create` prints only the token, so its output works as a token file. `token list` shows its rights, a
+    second token with the same name is refused, and `token revoke` ends its access."""
     node, _ = both
     operator = {"REPLIDICT_SECRET": SECRET}
     create = ["token", "create", "ci", "--read", "", "--write", "ci/", "--write", "a b/", "--ttl", "7300"]
@@ -155,10 +160,13 @@ def test_create_list_and_revoke(both, tmp_path):
 
 
 def test_which_credentials_are_used(both, tmp_path):
-    """An option beats the environment, and there a token beats the secret. What is not used is not read."""
+    """Credentials in options override those in the environment, and in the environment a token overrides the secret.
+    Overridden credentials are not even read."""
     node, token = both
     (tmp_path / "token").write_text(f"\ufeff{token}\r\n", encoding="utf-8")
     (tmp_path / "secret").write_text(SECRET)
+
+    # Exit status 7 means that the token was used, 0 that the secret was, and 2 is a usage error.
     for options, settings, status in [
         ("", {"REPLIDICT_TOKEN": token, "REPLIDICT_SECRET_FILE": "secret"}, 7),
         ("", {"REPLIDICT_TOKEN": "", "REPLIDICT_SECRET": SECRET}, 0),
@@ -202,8 +210,8 @@ def test_no_token_is_shown(both, tmp_path, caplog):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no process groups")
 def test_running_commands_end_with_their_token(both, tmp_path):
-    """`watch` and `lock` stop once the token is revoked. It is on no command line, and the command of `lock` doesn't
-    get a token that came from a file."""
+    """Running `watch` and `lock` commands exit when their token is revoked. A token from a file is not passed to the
+    child processes of `lock`."""
     node, token = both
     (tmp_path / "token").write_text(token)
     common = ["--node", node.status().address, "--token-file", "token"]
@@ -228,7 +236,8 @@ def test_running_commands_end_with_their_token(both, tmp_path):
 
 @pytest.mark.parametrize("line", ["keys", "keys --values", "export"])
 def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
-    """One that is empty, or partly readable, gets no warning."""
+    """Listing a prefix that the token may not read prints a warning. A prefix that is just empty, or partly readable,
+    gets none."""
     node, token = both
     for prefix, count in {"other/": 1, "app/empty/": 0, "": 0}.items():
         done = run(node, *line.split(), prefix, REPLIDICT_TOKEN=token)
@@ -236,7 +245,8 @@ def test_an_unreadable_prefix_does_not_just_look_empty(both, line):
 
 
 def test_a_watch_follows_the_updates_of_its_token(both, capsys):
-    """It warns while it can show nothing, gets an added right, and ends if that is taken away again."""
+    """A watch warns while its token may not read the prefix. It gets events once that right is added, and ends when the
+    right is taken away again."""
     node, token = both
     with connector(node.status().address, 60, {"tls": None, "secret": None, "insecure": False, "token": token})() as c:
         parts = c.stream(WatchRequest, None, "other/", None)

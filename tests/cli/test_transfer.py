@@ -76,7 +76,8 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pager that shows the first page for minutes doesn't keep the node waiting, and still gets everything."""
+    """If the reader of `export` pauses, as a pager does, writing the output doesn't block, so the node is not kept
+    waiting. The reader still gets everything."""
     monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.01)
     ours, theirs = os.pipe()
     with open(theirs, "w") as standard, open(ours, "rb") as pager:
@@ -92,7 +93,8 @@ def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A reader that never pauses for long, but is slow, doesn't keep the node waiting either."""
+    """If the reader of `export` is slow but never pauses for long, writing the output still returns early, so the node
+    is not kept waiting."""
     monkeypatch.setattr(export, "PIPE_TIMEOUT", 0.1)
     ours, theirs = os.pipe()
     written = threading.Event()
@@ -115,7 +117,8 @@ def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_the_name_or_the_option_decides_the_format(node, tmp_path):
-    """The same text is a `.env` file, TOML, or ambiguous."""
+    """`import` reads `PYTHON=3.10` as a .env file or as TOML, depending on the file's name or `--format`. With neither,
+    it refuses the text as ambiguous."""
     (file := tmp_path / "app.env").write_text("PYTHON=3.10\n")
     refused = run(node, "import", "-", given=file.read_bytes())
     assert refused.exit_code == 1 and "--format env" in refused.stderr and not node
@@ -157,8 +160,8 @@ def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
 
 @pytest.mark.parametrize("kind", ["queue", "stream", "imported"])
 def test_an_import_replaces_no_job_and_no_entry_of_a_stream(node: Dict, kind: str) -> None:
-    """Numbers begin at 1 in every cluster, so an imported entry may have the key of another one. Then nothing is
-    imported. The same entry can be imported again, and any other key gets its new value."""
+    """`import` writes nothing if the file would replace a job or a stream's entry with another value. That can happen
+    because numbers begin at 1 in every cluster. An identical entry is accepted, and ordinary keys are overwritten."""
     if kind == "imported":
         node["q/0000000000000001"] = "here"
     else:
@@ -197,7 +200,8 @@ def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkey
 
 
 def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error says how many keys are written, and the exit status is 4, not 130."""
+    """If Ctrl-C comes between two batches of an import, the error says how many keys are written, and the exit status
+    is 4, not 130."""
 
     def batches(checked: Checked, numbered: bool = False, has_token: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         if not numbered:
@@ -223,7 +227,8 @@ def test_keys_with_their_values(node: Dict) -> None:
 
 
 def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node disconnects a client whose output nobody reads. Once somebody reads on, the remaining keys follow."""
+    """If the node disconnects `keys` because nobody reads its output, the command reconnects, and lists the remaining
+    keys."""
     node.update({number: bytes(1_000_000) for number in range(30)})  # more than the sockets hold
     found = _pages(lambda: client_of(node), True, "", None, None, True)
     listed = [next(found)]

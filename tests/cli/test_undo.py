@@ -23,7 +23,8 @@ def run(*arguments, **environment):
 
 
 def test_one_command_undoes_a_wrong_clear(tmp_path):
-    """After 30,000 writes, with no set-up, in the running cluster. Later writes to other keys stay."""
+    """After 30,000 writes and an accidental `clear` of a prefix, `history` shows the revision to go back to, and
+    `revert` restores those keys in the running cluster. Later writes to other keys stay."""
     with ReplicatedDict(tmp_path, address=free_addresses(1)[0], options=QUICK, timeout=120) as d:
         for future in [d.submit(f"users/{number % 10_000}", number) for number in range(30_000)]:
             future.result()
@@ -46,7 +47,8 @@ def test_one_command_undoes_a_wrong_clear(tmp_path):
 
 
 def test_a_dict_without_a_network(tmp_path):
-    """`revert` opens it, if no program has. `history` prints JSON, and `restore` goes back to a revision."""
+    """`revert`, `history` and `restore --at` work on the directory of a closed dict without a network. Wrong arguments
+    get an error that says why."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         d[1] = "right"
         d[1] = "wrong"
@@ -70,7 +72,7 @@ def test_a_dict_without_a_network(tmp_path):
 
 
 def test_a_program_that_does_not_share_its_directory(tmp_path):
-    """`revert` can't write through it, and says what to do instead."""
+    """If a program has the directory open without `share=True`, `revert` fails, and says to stop the program."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         d["k"] = 1
         failed = run("revert", tmp_path, "--at", 0, "--timeout", 0.1)
@@ -78,7 +80,8 @@ def test_a_program_that_does_not_share_its_directory(tmp_path):
 
 
 def test_a_time_after_the_end_of_the_archive(tmp_path):
-    """The last state of a stopped member, or of a backup, may be much older than the time that was asked for."""
+    """`revert` refuses a time after the end of its source's history, and names the last revision instead. A stopped
+    member's last state may be much older than that time."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         d["k"] = "old"
         d.backup(tmp_path / "backup")
@@ -98,7 +101,8 @@ def write(path, archive=None, address=None, **items):
 
 
 def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
-    """An exported node doesn't replace that of the directory. Neither does a new cluster at the same address."""
+    """`revert` writes to the node of its source directory, even if `REPLIDICT_NODE` names another. It refuses to write
+    to another cluster, even one at the same address, unless it is given the flag that the error names."""
     address, other = free_addresses(2)
     write(tmp_path / "gone", tmp_path / "archive", other, beta=1)
     with (
@@ -119,14 +123,19 @@ def test_revert_writes_to_another_cluster_only_on_purpose(tmp_path):
             arguments = ("revert", tmp_path / source, *at, *more)
             refused = run(*arguments, REPLIDICT_NODE=other)
             assert refused.exit_code == 1 and "another cluster" in refused.stderr and dict(orders) == {"order": 1}
+
+        # Repeat the last command with the flag that its error names.
         done = run(*arguments, refused.stderr.split()[-1])
         assert orders.get("order", linearizable=True) is None
+
+        # The hint says how to undo that.
         run("revert", tmp_path / "orders", *re.search(r"Hint: (--at) (\d+)", done.stderr).groups(), "--timeout", 120)
         assert orders.get("order", linearizable=True) == 1
 
 
 def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
-    """That goes for the folder above two archives, and for a segment or a snapshot that was copied into one."""
+    """`restore` refuses a folder that holds the archives of two clusters, and an archive into which another cluster's
+    segment or snapshot was copied."""
     for name in "ab":
         write(tmp_path / name, tmp_path / "archives" / name, k=name)
     refused = run("restore", tmp_path / "archives", tmp_path / "new")
@@ -143,7 +152,8 @@ def test_the_files_of_two_clusters_are_never_mixed(tmp_path):
 
 
 def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
-    """The restore is listed as a change, and the restored cluster can go back to a revision from before it."""
+    """`history --prefix` on an archive lists changes from before and after a restore, including the restore itself.
+    `revert` can take the restored cluster back to a revision from before it."""
     archive = tmp_path / "archive"
     [address] = free_addresses(1)
     write(tmp_path / "old", archive, user_a=1, other=2)
@@ -151,6 +161,8 @@ def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     done = run("restore", archive, tmp_path / "new", "--at", 2, "--address", address)
     assert re.search(rf"revision 2 of the cluster \w{{32}}, written at 20.*\n.*new, at {address}", done.stderr)
     write(tmp_path / "new", archive, address)
+
+    # The old directory can't be recovered any more, and an archive can't be the target of a restore.
     assert "restored or recovered already" in run("recover", tmp_path / "old", "--yes").stderr
     assert "is an archive" in run("restore", tmp_path / "old", archive).stderr
     listed = run("history", archive, "--prefix", "user")
@@ -169,7 +181,8 @@ def test_the_history_of_a_prefix_reaches_across_a_restore(tmp_path):
     "harm", [os.remove, lambda path: os.truncate(path, 0), lambda path: shutil.rmtree(path.parent)]
 )
 def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
-    """A segment is missing or empty, or all files are gone."""
+    """`inspect` reports an intact archive as restorable. It exits with status 5 if a segment is missing or empty, or
+    all files are gone."""
     for value in range(2):
         write(tmp_path / "d", tmp_path / "archive", k=value)
     done = run("inspect", tmp_path / "archive", "--json")
@@ -179,7 +192,8 @@ def test_inspect_says_whether_an_archive_can_be_restored(tmp_path, harm):
 
 
 def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
-    """It advises a restore instead. If the operator insists, the node says where the lost writes are."""
+    """`recover` refuses a directory that is behind its archive, and advises a restore, which works. If the operator
+    insists, the recovered node logs where the lost writes are."""
     archive = tmp_path / "the archive"
     behind = tmp_path / "it's behind"
     [address] = free_addresses(1)
@@ -193,6 +207,8 @@ def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
         assert dict(d) == {"early": 1, "late": 2}
     assert "intact" in run_advice(run("restore", behind, tmp_path / "copy").stderr)
     assert run("recover", tmp_path / "d", "--yes").exit_code == 0
+
+    # Insist, with the flag that the error names.
     assert run("recover", behind, "--yes", refused.stderr.split()[-1]).exit_code == 0
     write(behind, archive, address, later=3)
     wait_until(lambda: "that this cluster lacks" in caplog.text, "the node has warned")
@@ -200,7 +216,8 @@ def test_recover_does_not_drop_what_the_archive_has(tmp_path, caplog):
 
 
 def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
-    """Here, the archive is mounted elsewhere."""
+    """If writes may be lost and the archive is not at its recorded location, `recover` refuses until `--archive` says
+    where it is."""
     addresses = free_addresses(3)
     write(tmp_path / "d", tmp_path / "archive", addresses[0], k=1)
     with_members(tmp_path / "d", Configuration(addresses, [], {}))
@@ -211,7 +228,8 @@ def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
 
 
 def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
-    """It has the node's address, and takes a URL with a password from the environment."""
+    """If an empty node finds data in its archive, the `restore` command in its error works as it is. The password in
+    the archive's URL comes from the environment, and is neither shown nor stored."""
     monkeypatch.setenv("HOME", str(tmp_path))
     [address] = free_addresses(1)
     with sftp_server(tmp_path) as (url, _):
@@ -224,14 +242,16 @@ def test_the_restore_that_an_empty_node_advises_works(tmp_path, monkeypatch):
 
 
 def test_a_copy_of_an_archive_in_a_folder_named_by_date(tmp_path):
-    """Such a name looks like that of a part, but says nothing about the cluster."""
+    """A copy of an archive in a folder named like `2026-12-28` can be read, although that name resembles those of an
+    archive's own subfolders."""
     write(tmp_path / "d", tmp_path / "archive", k=1)
     copy = shutil.copytree(next(tmp_path.glob("archive/*")), tmp_path / "copies/2026-12-28")
     assert Archive(copy).at() == Archive(copy.parent).at() == {"k": 1}
 
 
 def test_a_url_does_not_become_a_folder(tmp_path, monkeypatch):
-    """The arguments of `restore` were swapped, or a backup was meant to go to a bucket."""
+    """`restore` and `backup` refuse a URL as their target, instead of creating a folder of that name. The error doesn't
+    show the URL's password."""
     monkeypatch.chdir(tmp_path)
     with ReplicatedDict("d", address=(address := free_addresses(1)[0]), options=QUICK, timeout=120) as d:
         d["k"] = 1
@@ -242,7 +262,8 @@ def test_a_url_does_not_become_a_folder(tmp_path, monkeypatch):
 
 
 def test_revert_uses_the_exported_node_if_that_of_the_directory_refuses(tmp_path):
-    """The cluster has moved, and one with another secret listens at its old address."""
+    """If a cluster with another secret now listens at the address in the source directory, `revert` falls back to the
+    node in `REPLIDICT_NODE`."""
     old, new = free_addresses(2)
     write(tmp_path / "old", None, old, k=1)
     ReplicatedDict.restore(tmp_path / "old", tmp_path / "new", new)

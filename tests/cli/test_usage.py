@@ -21,7 +21,8 @@ OLD = "the old secret, which is long enough"
 
 
 def test_usage_shows_the_largest_prefixes_as_text(tmp_path):
-    """The table escapes control characters, and sums up what doesn't fit. JSON has every row."""
+    """`usage` lists the largest prefixes first, escapes control characters, and sums up the rows that don't fit. With
+    `--json`, it lists every row."""
     with cluster(tmp_path, 1) as [node]:
         assert json.loads(out(node, "usage", "--json")) == {"usage": []} and out(node, "usage").startswith("PREFIX")
         node.update({"\x1b[2J\n/1": bytes(90_000), "top": bytes(900)} | {f"{n}/key": 0 for n in range(100, 150)})
@@ -34,7 +35,8 @@ def test_usage_shows_the_largest_prefixes_as_text(tmp_path):
 
 
 def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
-    """A row may be only a part of what its name or its quota stands for."""
+    """`usage` marks a row that has only the remaining keys of a prefix as "(other keys)", and says which quota each row
+    falls under."""
     with cluster(tmp_path, 1) as [node]:
         node.update({"cache/pages/1": bytes(9000), "cache/version": 1, "user:1": 1})
         node.set_quota("cache/", 2**20, evict=True)
@@ -49,7 +51,8 @@ def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
 
 
 def test_the_quota_of_a_longer_prefix_is_pointed_out(tmp_path):
-    """A cache with the prefix `pages/` has its quota further down, so setting one on `pages/` frees nothing."""
+    """`usage` and `quota set` point out quotas on longer prefixes. A quota on `pages/` doesn't cover keys that have
+    their own under `pages/plain/`."""
     with cluster(tmp_path, 1) as [node]:
         node["pages/plain/1"] = bytes(9000)
         node.set_quota("pages/plain/", 2**20, evict=True)
@@ -60,7 +63,8 @@ def test_the_quota_of_a_longer_prefix_is_pointed_out(tmp_path):
 
 
 def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
-    """So a program that fills the dict in bulk comes before one that has only held a lock for a long time."""
+    """`clients` counts each key that a program writes, but not its lock operations. So a bulk writer ranks above a
+    program that has only held a lock for a long time."""
     with (
         cluster(tmp_path, 1) as [node],
         ReplicatedDict.connect(node.status().address, copy=False, timeout=60) as d,
@@ -74,7 +78,8 @@ def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
 
 
 def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
-    """Each has its credentials and its counts. A member that is down is named."""
+    """`clients` lists the programs that are connected to any member, with their credentials and their counts of reads
+    and writes. It names a member that is down."""
     with cluster(tmp_path, secret=[NEW, OLD]) as nodes, ExitStack() as stack:
         addresses = [node.status().address for node in nodes]
 
@@ -107,7 +112,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
 
 
 def test_clients_lists_attached_programs(tmp_path, monkeypatch):
-    """The name has the host, the process id and the script, but no arguments."""
+    """`clients` lists a program that shares the node by its host, process id and script, without its arguments."""
     monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)
     monkeypatch.setattr(sys, "argv", ["/srv/shop/manage.py", "--password=secret"])
     with ReplicatedDict(tmp_path, address=free_addresses(1)[0], share=True, timeout=60) as d:
@@ -117,7 +122,8 @@ def test_clients_lists_attached_programs(tmp_path, monkeypatch):
 
 
 def test_the_runbooks_three_commands_contain_a_program(tmp_path):
-    """They work on a dict that is full. Afterwards, both the cache and other prefixes can be written."""
+    """The three commands in the runbook's section "The dict is full" work on a full dict: they find the prefix and the
+    program, and set a quota. Afterwards, writes succeed again."""
     section = (ROOT / "docs/operations/runbook.md").read_text().partition("## The dict is full")[2].partition("##")[0]
     commands = re.findall(r"^\$ replidict (.*)", section.replace("50MiB", "200KiB"), re.MULTILINE)
     with (

@@ -81,7 +81,7 @@ def tail(node: str, *arguments: str) -> Iterator[Tail]:
             process.kill()
 
 
-def prints(running: Tail, *lines: str) -> None:
+def assert_prints(running: Tail, *lines: str) -> None:
     wait_until(lambda: len(running.lines) >= len(lines), f"{lines} are printed; so far {running.lines}", 60)
     assert running.lines == list(lines), running.errors
 
@@ -91,8 +91,8 @@ def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
     prints a line for each command. Ctrl-C ends it."""
     node = address(nodes[1])
     with (
-        tail(node, "--after", "0") as everything, tail(node, "a") as one,
-        tail(node, "--prefix", "x/", "--json") as some, tail(node, "-k", "(1, 'eu')", "-l") as odd,
+        tail(node, "--after", "0") as everything, tail(node, "a") as one_key,
+        tail(node, "--prefix", "x/", "--json") as by_prefix, tail(node, "-k", "(1, 'eu')", "-l") as tuple_key,
     ):  # fmt: skip
         wait_until(lambda: nodes[1].status().watchers == 4, "all watch")
         nodes[0]["a"] = "text"
@@ -100,20 +100,20 @@ def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
         nodes[0][1, "eu"] = "text"
         nodes[0]["x/1"] = None
         del nodes[0]["a"]
-        prints(
+        assert_prints(
             everything, "1 set a text", "2 set x/1 [1, 2]", r"2 set 'b\x07' y", "2 set x/2 b'z'",
             "3 set (1, 'eu') text", "4 set x/1 None", "5 delete a",
         )  # fmt: skip
-        prints(one, "1 set a text", "5 delete a")
-        prints(odd, "3 set (1, 'eu') 'text'")
-        wait_until(lambda: len(some.lines) == 2, "both are printed")
-        assert [json.loads(line) for line in some.lines] == [
+        assert_prints(one_key, "1 set a text", "5 delete a")
+        assert_prints(tuple_key, "3 set (1, 'eu') 'text'")
+        wait_until(lambda: len(by_prefix.lines) == 2, "both are printed")
+        assert [json.loads(line) for line in by_prefix.lines] == [
             {"revision": 2, "events": [
                 {"kind": "set", "key": "x/1", "value": [1, 2]}, {"kind": "set", "key": "x/2", "value": "eg=="},
             ]},
             {"revision": 4, "events": [{"kind": "set", "key": "x/1", "value": None, "previous": [1, 2]}]},
         ]  # fmt: skip
-        for running in (everything, one, some, odd):
+        for running in (everything, one_key, by_prefix, tuple_key):
             running.process.send_signal(signal.SIGINT)
             assert running.process.wait(60) == 130
     wait_until(lambda: nodes[1].status().watchers == 0, "the node has no watchers")
@@ -130,10 +130,10 @@ def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("replidict.cli.keys.follow", lambda *_, **__: changes)
     done = run("localhost:1", "watch", "--json")
     assert done.exit_code == 0, done.output
-    ((one,), (two,), (three,)) = (json.loads(line)["events"] for line in done.stdout.splitlines())
-    assert one["value"] is None and "JSON can't represent {1: 2}" in one["unshown"]
-    assert two["value"] is None and "not an encoded value" in two["unshown"]
-    assert three == {"kind": "set", "key": "k", "value": "x"}
+    ((unrepresentable,), (undecodable,), (plain,)) = (json.loads(line)["events"] for line in done.stdout.splitlines())
+    assert unrepresentable["value"] is None and "JSON can't represent {1: 2}" in unrepresentable["unshown"]
+    assert undecodable["value"] is None and "not an encoded value" in undecodable["unshown"]
+    assert plain == {"kind": "set", "key": "k", "value": "x"}
     done = run("localhost:1", "watch")
     assert (done.exit_code, done.stdout) == (0, "1 set k {1: 2}\n3 set k x\n")
     assert "Warning: skipped a change of revision 2: the value of key 'k' can't be decoded" in done.stderr
@@ -148,11 +148,11 @@ def test_it_goes_on_with_another_node(tmp_path: Path) -> None:
         with tail(gone, "k") as running:
             wait_until(lambda: leader.status().watchers == 1, "it watches")
             others[0]["k"] = 1
-            prints(running, "1 set k 1")
+            assert_prints(running, "1 set k 1")
             leader.close()
             for number in range(2, 5):
                 others[number % 2]["k"] = number
-            prints(running, *(f"{number} set k {number}" for number in range(1, 5)))
+            assert_prints(running, *(f"{number} set k {number}" for number in range(1, 5)))
             assert gone in running.errors and "continuing with" in running.errors
 
 
@@ -161,7 +161,7 @@ def connected(node: str) -> Client:
     return Client(node, security=security_for(node, secured.get("tls"), secured.get("secret"), False))
 
 
-def seen(node: Dict, count: int, after: int = 0) -> list[Seen]:
+def first_changes(node: Dict, count: int, after: int = 0) -> list[Seen]:
     """The first `count` changes that `follow` yields, without mere reports of progress."""
     first = address(node)
     changes = follow(lambda to=first: connected(to), key=None, prefix=None, after=after, moved=Mock())
@@ -174,22 +174,25 @@ def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("replidict.client.rpc.CHECK_EVERY", 0.0)
     with cluster(tmp_path, timeout=60) as nodes:
         leader = leader_of(nodes)
-        odd = next(node for node in nodes if node is not leader)
+        cut_off = next(node for node in nodes if node is not leader)
         moved = Mock()
-        changes = follow(lambda to="": connected(to or address(odd)), key=None, prefix=None, after=None, moved=moved)
+        changes = follow(
+            lambda to="": connected(to or address(cut_off)), key=None, prefix=None, after=None, moved=moved
+        )
         with closing(changes):
             assert next(changes).events == []
-            others = {address(node) for node in nodes} - {address(odd)}
-            node_of(odd).call_and_wait(lambda: wire_of(odd).cut(others))
+            others = {address(node) for node in nodes} - {address(cut_off)}
+            node_of(cut_off).call_and_wait(lambda: wire_of(cut_off).cut(others))
             revision = leader.set("k", 1)
             assert next(change for change in changes if change.events).revision == revision
         assert "is cut off" in moved.call_args.args[0]
-        done = run(f"{address(odd)},{address(leader)}", "get", "k")
+        done = run(f"{address(cut_off)},{address(leader)}", "get", "k")
         assert done.stdout == "1\n", done.stderr
 
 
 def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_path: Path) -> None:
-    """The address of a member may mean another machine here. A watch never continues with that machine's changes."""
+    """If a member's address leads to a node of another cluster, a watch that has lost its node fails instead of
+    continuing with that cluster's changes."""
     with cluster(tmp_path / "other", 1) as [other]:
         other["k"] = "foreign"
         first = connected(address(nodes[0]))
@@ -202,16 +205,18 @@ def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_
         next(changes)
         nodes[0].close()
         with pytest.raises(UnreachableError):
-            next(changes), next(changes)
+            next(changes)
+            next(changes)
 
 
 def test_it_goes_on_with_another_given_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind tunnels, the addresses that the members report are useless, but the others in `--node` work."""
+    """If the addresses that the members report are useless, as behind tunnels, `watch` continues with another address
+    from `--node`."""
     monkeypatch.setattr("replidict.client.rpc._others", lambda client, known: [])
 
     def print_and_fail_over(revision, events, literal):
         if events:
-            raise SystemExit(42)
+            raise SystemExit(42)  # shows that the change has arrived
         if first.status().role != "stopped":
             first.close()
             second["k"] = 1
@@ -243,7 +248,7 @@ def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch:
     nodes[0].update(pairs)
     nodes[1].update(dict.fromkeys(pairs, "new"))
     nodes[0].barrier()
-    first, second = seen(nodes[0], 2)
+    first, second = first_changes(nodes[0], 2)
     assert [decode_key(event.key) for event in first.events] == list(pairs)
     assert {decode(event.previous) for event in second.events if event.previous} == {"x" * 900}
     assert len(second.events) == 100
@@ -267,7 +272,7 @@ def test_what_is_refused(tmp_path: Path) -> None:
         for number in range(5):
             node["k"] = number
         with pytest.raises(HistoryLost) as lost:
-            seen(node, 1, after=1)
+            first_changes(node, 1, after=1)
         assert (lost.value.oldest, lost.value.current) == (3, 5)
         for after, why in (("1", "only those after 3"), ("1000", "is from another cluster")):
             done = run(node, "watch", "--after", after)

@@ -31,10 +31,13 @@ with ReplicatedDict("d", archive="archive", timeout=120) as d:
 @pytest.mark.slow
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_both_releases_read_and_continue_one_archive(tmp_path, release):
-    """The dict was restored, so that there are snapshots as well as segments."""
+    """An earlier release can read, restore and continue the archive and the history that this release wrote, and this
+    one can then continue them."""
     path = tmp_path / "d"
     archive = tmp_path / "archive"
     held = Options(max_feature_level=EARLIER_LEVELS[release])
+
+    # Start from a restored dict, so that the archive has snapshots as well as segments.
     ReplicatedDict(tmp_path / "first", options=held, timeout=120).close()
     ReplicatedDict.restore(tmp_path / "first", path)
 
@@ -57,7 +60,8 @@ def test_both_releases_read_and_continue_one_archive(tmp_path, release):
 
 
 def test_the_last_revision_before_the_rise_without_a_history(tmp_path):
-    """That state is replayed twice, and the node's state table is the only place to start from."""
+    """With `snapshot_retain=0`, the last revision from before the feature level rose can still be read. The node's
+    state table is then the only starting point."""
     with ReplicatedDict(tmp_path / "first", options=HELD, timeout=120) as d:
         d["k"] = "right"
     ReplicatedDict.restore(tmp_path / "first", tmp_path / "d")

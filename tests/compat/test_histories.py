@@ -32,12 +32,13 @@ def wipe(node: Process) -> None:
     shutil.rmtree(node.path)
 
 
-def stands_aside(node: Process, why: str) -> None:
+def wait_until_waiting_for(node: Process, why: str) -> None:
     wait_until(lambda: why in (node.status().get("waiting_for") or ""), "it stands aside")
 
 
 def test_the_oldest_release_keeps_a_wiped_founder_out(founders: list[Process]) -> None:
-    """The wiped founder believes it, and goes on once it has its directory back."""
+    """If a node of the oldest release says that it knows another node at a wiped founder's address, that founder waits.
+    It continues once it has its directory back."""
     old, intact, wiped = founders
     old.tree = old_release.sources(OLDEST.version)
     start_all(founders)
@@ -47,7 +48,7 @@ def test_the_oldest_release_keeps_a_wiped_founder_out(founders: list[Process]) -
     wiped.kill()
     volume = wiped.path.rename(wiped.path.with_name("volume"))
     wiped.start()
-    stands_aside(wiped, f"{old.address} knows another node at its address")
+    wait_until_waiting_for(wiped, f"{old.address} knows another node at its address")
     wipe(wiped)
     volume.rename(wiped.path)
     start_all([old, wiped])
@@ -55,7 +56,8 @@ def test_the_oldest_release_keeps_a_wiped_founder_out(founders: list[Process]) -
 
 
 def test_a_second_history_stands_aside_for_an_origin_without_a_roster(founders: list[Process]) -> None:
-    """Release 0.8.0 sends its origin, so wiped founders can tell that it has another history."""
+    """If two wiped founders have begun a second history, they notice that a returning node of release 0.8.0 has another
+    one, and wait. That node keeps its data."""
     old, *wiped = founders
     old.tree = old_release.sources("0.8.0")
     start_all(founders)
@@ -68,5 +70,5 @@ def test_a_second_history_stands_aside_for_an_origin_without_a_roster(founders: 
     wiped[0].do("set", "key", "second")
     old.start()
     for node in wiped:
-        stands_aside(node, f"{old.address} has another history")
+        wait_until_waiting_for(node, f"{old.address} has another history")
     assert old.snapshot() == {"key": "first"}

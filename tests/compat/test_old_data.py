@@ -51,20 +51,21 @@ def unpacked(release: str, name: str, into: Path) -> Path:
     return into / name
 
 
-def held(d: Any) -> list[list[Any]]:
+def content_of(d: Any) -> list[list[Any]]:
+    """Return each key and value as its repr, with its revision."""
     return [[repr(key), repr(value), d.versioned(key).revision] for key, value in d.items()]
 
 
-def held_by_a_node(path: Path, **arguments: Any) -> list[list[Any]]:
+def content_after_opening(path: Path, **arguments: Any) -> list[list[Any]]:
     """Return what a node that opens this directory contains, and check that a restart with a higher feature level keeps
     it."""
     with ReplicatedDict[Any, Any](path, **arguments) as d:
-        found = held(d)
+        found = content_of(d)
         wait_until(lambda: d.status().feature_level == LEVEL, "the level is raised")
         d["new"] = "by the present release"
         del d["new"]
     with ReplicatedDict[Any, Any](path, **arguments) as d:
-        assert held(d) == found
+        assert content_of(d) == found
         assert d.status().feature_level == LEVEL
     return found
 
@@ -76,7 +77,7 @@ def test_a_directory(tmp_path: Path, release: str, name: str) -> None:
     path = unpacked(release, name, tmp_path)
     found = inspect(path)
     assert (found.damage, found.feature_level) == (None, EARLIER_LEVELS[release])
-    assert held_by_a_node(path) == expected(release, name)
+    assert content_after_opening(path) == expected(release, name)
     found = inspect(path)
     assert (found.damage, found.feature_level) == (None, LEVEL)
 
@@ -91,14 +92,14 @@ def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
     ReplicatedDict.restore(backup, tmp_path / "restored")
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
         assert schema.has_system_rows(schema.format_of(db)), "tokens of locks go on above all that were granted"
-    assert held_by_a_node(tmp_path / "restored") == expected(release, name)
+    assert content_after_opening(tmp_path / "restored") == expected(release, name)
 
 
 @pytest.mark.skipif(boot_id() is None or sys.platform == "win32", reason="needs a boot id, and share=True")
 @pytest.mark.parametrize("old_program", [False, True])
 def test_a_directory_that_only_short_scripts_share(tmp_path, monkeypatch, old_program):
-    """Without an address, the time between two runs counts towards the wait for old programs, unless the first run
-    ended while it served one."""
+    """If only short scripts share an old directory, the time between two runs counts towards the wait before the
+    feature level rises. It doesn't if the first run ended while it served a program of the old release."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     path = unpacked(OLDEST.version, "closed", tmp_path)
@@ -121,13 +122,14 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.
     (address,) = free_addresses(1)
     with survivors(path, []) as found:
         found.recover(address)
-    assert held_by_a_node(path, address=address) == expected(release, "member")
+    assert content_after_opening(path, address=address) == expected(release, "member")
 
 
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 @pytest.mark.parametrize("name", ["closed", "killed"])
 def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
-    """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
+    """In a directory of an earlier release, keys keep their ttl, jobs their order, attempts and delay, and streams
+    their numbers."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
         # If the files were made since this machine booted, the time for which they lay unused counts.
         assert 10**9 - 600 - clock() < d.ttl("expiring") <= 10**9 + 1
@@ -154,18 +156,19 @@ def assert_has_job_states_and_types(d: Any) -> None:
 @pytest.mark.parametrize("name", ["closed", "killed"])
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_job_states_and_typed_values(tmp_path: Path, release: str, name: str) -> None:
-    """Failed jobs keep their error, unique jobs their name, and typed values their fields."""
+    """In a directory of an earlier release, failed jobs keep their error, unique jobs their name, and typed values
+    their fields."""
     with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
         assert_has_job_states_and_types(d)
 
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_an_export(tmp_path: Path, release: str) -> None:
-    """An export can be imported, with its keys, values, order, deadlines and jobs."""
+    """An export of an earlier release can be imported, with its keys, values, order, deadlines and jobs."""
     with cluster(tmp_path, 1) as (d,):
         imported = run(d, "import", str(unpacked(release, "export", tmp_path)))
         assert imported.exit_code == 0, imported.stderr
-        assert [entry[:2] for entry in held(d)] == [entry[:2] for entry in expected(release, "member")]
+        assert [entry[:2] for entry in content_of(d)] == [entry[:2] for entry in expected(release, "member")]
         assert d.ttl("expiring") > 10**9 - 600
         assert_has_job_states_and_types(d)
         if release in ("0.6.0", "0.7.0", "0.8.0"):
@@ -174,10 +177,11 @@ def test_an_export(tmp_path: Path, release: str) -> None:
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
-    """The values of a custom codec are read with that codec, and still protected from a program without it."""
+    """Values that an earlier release wrote with a custom codec can be read with that codec. Without it, reading raises
+    `DecodingError`."""
     path = unpacked(release, "codec", tmp_path)
     with ReplicatedDict[Any, Any](path, codec=make.Json()) as d:
-        assert held(d) == expected(release, "codec")
+        assert content_of(d) == expected(release, "codec")
     with ReplicatedDict[Any, Any](path) as d, pytest.raises(DecodingError, match="custom codec"):
         d["number"]
 
@@ -185,11 +189,12 @@ def test_the_labels_of_a_codec(tmp_path: Path, release: str) -> None:
 @pytest.mark.parametrize("name", ["archive", "closed"])
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_an_archive_and_a_local_history(tmp_path: Path, release: str, name: str) -> None:
-    """Either can be restored, with its keys, jobs and tokens, and has the earlier values of a key."""
+    """An archive or a local history of an earlier release has the earlier values of a key, and can be restored with its
+    keys, jobs and tokens."""
     source = unpacked(release, name, tmp_path)
     assert Archive(source).at(1)["int"] == -7
     ReplicatedDict.restore(source, tmp_path / "restored")
-    assert held_by_a_node(tmp_path / "restored") == expected(release, name)
+    assert content_after_opening(tmp_path / "restored") == expected(release, name)
     with ReplicatedDict[Any, Any](tmp_path / "restored") as d:
         assert_has_job_states_and_types(d)
         assert [(token.name, token.read, token.write) for token in d.tokens()] == [("web", ("flags/",), ("web/",))]
@@ -209,7 +214,8 @@ def assert_has_celery_backlog(d: Any) -> None:
 @pytest.mark.parametrize("name", ["closed", "killed", "backup", "archive"])
 @pytest.mark.parametrize("release", ["0.6.0", "0.7.0", "0.8.0"])
 def test_quotas_and_a_celery_backlog(tmp_path: Path, release: str, name: str) -> None:
-    """A quota still refuses, or evicts its oldest key. Tasks keep their queue and their order."""
+    """In the data of an earlier release, quotas still refuse writes or evict their oldest key, and Celery's tasks keep
+    their queue and their order."""
     path = unpacked(release, name, tmp_path)
     if name in ("backup", "archive"):
         ReplicatedDict.restore(path / f"{release}.db" if name == "backup" else path, tmp_path / "restored")
@@ -225,8 +231,8 @@ def test_quotas_and_a_celery_backlog(tmp_path: Path, release: str, name: str) ->
 
 
 def test_who_waits_for_programs_of_the_previous_release(tmp_path: Path) -> None:
-    """A directory that programs can share waits for them, and says so. One that nobody else can use, and one that was
-    restored, have the new level at once."""
+    """A shared directory of an earlier release keeps its feature level for a while, in case old programs return, and
+    its status says so. One that is not shared, or was restored, gets the new level at once."""
     path = unpacked(OLDEST.version, "closed", tmp_path)
     with ReplicatedDict[Any, Any](path, share=True) as d:
         d["new"] = 1
@@ -244,13 +250,13 @@ def test_a_directory_shrinks(tmp_path: Path) -> None:
     """The file of an earlier release also shrinks when keys are deleted, once this release has opened it."""
     path = unpacked("0.1.0", "killed", tmp_path)
     with ReplicatedDict[Any, Any](path) as d:
-        before = held(d)
+        before = content_of(d)
         d.update({f"large {number}": "x" * 100_000 for number in range(100)})
         wait_until(lambda: (path / FILE_NAME).stat().st_size > 5_000_000, "it is long")
         for number in range(100):
             del d[f"large {number}"]
         wait_until(lambda: (path / FILE_NAME).stat().st_size < 3_600_000, "it is short again")
-        assert held(d) == before
+        assert content_of(d) == before
 
 
 def test_a_copy_that_was_interrupted_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

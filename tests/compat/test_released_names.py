@@ -98,7 +98,7 @@ def test_nothing_is_gone(release: str) -> None:
 
 @pytest.mark.slow
 def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each of these changes is reported, and nothing else."""
+    """The compatibility check reports each of several deliberate breaking changes, and nothing else."""
 
     async def close(self): ...
 
@@ -121,7 +121,8 @@ def test_deliberate_breaks_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_release_is_recorded() -> None:
-    """So none is left out of these tests by accident."""
+    """Every earlier release has recorded names, a feature level and a commit, so none is left out of these tests by
+    accident."""
     assert RELEASES == sorted(EARLIER_LEVELS) == sorted(old_release.COMMITS)
 
 
@@ -151,7 +152,8 @@ def test_a_changed_argument_is_noticed() -> None:
 
 
 def test_a_pickle_names_no_internal_module():
-    """A new pickle does not depend on the module that defines its class. The annotations can still be resolved."""
+    """A pickle of a public class names a public module, not the one that defines it. The class's annotations can still
+    be resolved, also by pydantic."""
     classes = [each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)]
     for kind in classes:
         module = "replidict.errors" if issubclass(kind, Exception) else "replidict"
@@ -183,6 +185,7 @@ assert [name for name, each in pickled.items() if pickle.loads(each) is not geta
     ("release", "first"), [("0.8.0", "Reverted"), *((each, "Codec") for each in old_release.PEERS)]
 )
 def test_a_fresh_process_finds_every_class_that_a_release_has_pickled(release, first):
-    """It has not imported the package yet, and the first pickle names a module that is gone."""
+    """A process that has not imported replidict yet can load every public class that an earlier release has pickled,
+    even if the first pickle names a module that no longer exists."""
     pickled = subprocess.check_output([sys.executable, "-c", DUMP], cwd=old_release.sources(release))
     subprocess.run([sys.executable, "-c", LOAD, first], input=pickled, cwd=old_release.ROOT, check=True)

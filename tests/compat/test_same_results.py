@@ -87,7 +87,8 @@ def replayed_by(tree, logs):
 @pytest.mark.slow
 @pytest.mark.parametrize("release", PEERS)
 def test_random_batches_with_and_without_tokens(release):
-    """That includes the work that each counts as, and what a token or a full dict is refused."""
+    """Replaying random logs gives the same results, work counts and digests as with an earlier release. The logs
+    include writes that are refused to tokens and by a full dict."""
     logs = cmd.encode([[*random_log(seed, EARLIER_LEVELS[release])] for seed in range(30)])
     before = replayed_by(sources(release), logs)
     for now, then in zip(replayed_by(ROOT, logs), before, strict=True):

@@ -28,7 +28,8 @@ with open_dict(path=path, address=old, peers=[new], secret_file=file):
 
 @pytest.mark.parametrize(("encoding", "reverse"), [("utf-8-sig", False), ("utf-16", True)])
 def test_a_cluster_with_such_a_file_can_be_upgraded(tmp_path, encoding, reverse):
-    """Members and programs of both releases accept each other. The order of the addresses decides who calls."""
+    """With a secret file that has a byte order mark, members and programs of release 0.6.0 and of this one accept each
+    other, whichever side opens the connection."""
     old, new = sorted(free_addresses(2), reverse=reverse)
     file = tmp_path / "secret"
     file.write_bytes(f"{SECRET}\r\n".encode(encoding))

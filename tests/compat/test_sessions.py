@@ -45,7 +45,8 @@ for downtime in (601, 1100, 7201):
 
 @pytest.mark.slow
 def test_sessions_stay_valid_and_end_in_time(tmp_path):
-    """Only the wall clock advances here, as during an outage of all machines."""
+    """Django sessions that release 0.5.0 stored stay valid after the upgrade, and expire on time. Only the wall clock
+    advances here, as during an outage of all machines."""
 
     def run(tree, program, *arguments):
         command = [sys.executable, "-c", SETUP + program, tmp_path / "d", *arguments]

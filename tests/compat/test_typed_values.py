@@ -18,6 +18,7 @@ def stored_by(release):
 
 @pytest.mark.slow
 def test_what_was_stored_correctly_is_stored_as_the_same_bytes():
-    """It is also read back unchanged, and causes no warning."""
+    """Typed values that release 0.4.0 stored correctly are stored as the same bytes by this release, and are read back
+    unchanged without a warning."""
     before = stored_by(sources("0.4.0"))
     assert len(before) > 50 and not before - stored_by(ROOT)

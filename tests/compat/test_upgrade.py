@@ -133,7 +133,7 @@ def wait_until_raised(*nodes: Process, level: int = LEVEL) -> None:
     wait_until(lambda: all(node.status()["feature_level"] == level for node in nodes), "the level is raised")
 
 
-def refused(node: Process) -> str:
+def refusal_of_new_write(node: Process) -> str:
     """Return the error of a write that needs the current feature level."""
     answer = node.call("pop", "no such key", None)
     assert answer.error == "NotCommitted", answer
@@ -155,7 +155,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
             upgrade(node, kill=number != 1)
             old = order[number + 1 :]
             for new in order[: number + 1] if old else []:
-                text = refused(new)
+                text = refusal_of_new_write(new)
                 assert any(f"{each.address} runs replidict {LOWER}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
         wait_until_raised(*nodes)
@@ -259,8 +259,8 @@ def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypa
 
 
 def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
-    """Nodes of 0.5.0 are still at level 4, for a program of 0.4.0. A leader of this release keeps it so. A program with
-    `copy=` says what it waits for, and is served once the level has risen."""
+    """Nodes of 0.5.0 stay at feature level 4 while a program of 0.4.0 is attached, even under a leader of this release.
+    A program with `copy=False` is told what it waits for, and connects once the level has risen."""
     make.secret = SECRET
     make.on_open = [("replidict.api.internals", "let_attach")]
     addresses = own_addresses(2)
@@ -285,7 +285,7 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
             connecting = pool.submit(connect, 120)
             upgrade(other, kill=False)
             evaluate(f"d.increment('k'), d.transfer_leadership({other.address!r})")
-            assert held in refused(other)
+            assert held in refusal_of_new_write(other)
             assert evaluate("d.increment('k'), d.status().feature_level") == "(3, 4)"
         wait_until_raised(serving, other, level=OLDEST.level)
         with connecting.result() as d:
@@ -294,7 +294,8 @@ def test_an_unfinished_upgrade_cuts_off_no_program(make: Nodes) -> None:
 
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, release: str) -> None:
-    """A cluster that both releases found together reaches the level of the older one."""
+    """A cluster that an old node and a new one with `max_feature_level` create together reaches the old release's level
+    while the old node leads."""
     first, second = own_addresses(2)
     old = make.new(release, first, [second])
     new = make.new(None, second, [first])
@@ -304,7 +305,8 @@ def test_a_limit_does_not_hold_back_the_level_of_an_older_leader(make: Nodes, re
 
 
 def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
-    """That leader would ignore the hold of a peer with a higher level. So the member can still go back to 0.5.0."""
+    """A member of this release with `max_feature_level=5` holds the level down under a leader of 0.6.0, so it can still
+    be rolled back to 0.5.0."""
     first, second = own_addresses(2)
     old = make.new("0.6.0", first, [second])
     new = make.new(None, second, [first])
@@ -321,7 +323,8 @@ def test_a_limit_of_5_holds_under_a_leader_of_0_6(make: Nodes) -> None:
 
 
 def test_a_limit_of_a_member_of_0_6_holds_under_this_release(make: Nodes) -> None:
-    """Without the limit, the cluster goes to level 6, and new programs can use all that the old node has."""
+    """A member of 0.6.0 with `max_feature_level=5` holds the level down under a leader of this release. Without that
+    limit, the cluster rises to level 6, and new programs can use quotas through the old node."""
     first, second = own_addresses(2)
     old = make.new("0.6.0", first, [second])
     new = make.new(None, second, [first])
@@ -419,8 +422,8 @@ def writers(tree: Path, name: str, addresses: list[str], counts: dict[str, int])
 
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, release: str) -> None:
-    """With `max_feature_level`, the way back stays open when nothing old is left. Meanwhile, connected programs of both
-    releases get no error, and each of their writes is applied once."""
+    """With `max_feature_level`, a fully upgraded cluster can be rolled back and upgraded again. Connected programs of
+    both releases get no error in the meantime, and each of their writes is applied once."""
     make.secret = SECRET
     addresses = own_addresses(3)
     previous = old_release.sources(release)
@@ -428,7 +431,7 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
     nodes = make.cluster(addresses, release)
     level = EARLIER_LEVELS[release]
 
-    def roll(tree: Path, *waits: Callable[[], None], **options: int) -> None:
+    def restart_all_with(tree: Path, *waits: Callable[[], None], **options: int) -> None:
         for node in nodes:
             node.kill() if node is nodes[1] else node.close()
             node.tree = tree
@@ -437,19 +440,19 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
             for wait_for_writes in waits:
                 wait_for_writes()
 
-    with writers(ROOT, "new", addresses, counts) as new:
-        with writers(previous, "before", addresses, counts) as old:
-            roll(ROOT, old, new, max_feature_level=level)
+    with writers(ROOT, "new", addresses, counts) as wait_for_new_writers:
+        with writers(previous, "before", addresses, counts) as wait_for_old_writers:
+            restart_all_with(ROOT, wait_for_old_writers, wait_for_new_writers, max_feature_level=level)
         for node in nodes:
-            new()
+            wait_for_new_writers()
             assert node.status()["feature_level"] == level
             if level < LEVEL:
                 assert f"has max_feature_level={level}" in node.status()["level_waits_for"]
-        with writers(previous, "after", addresses, counts) as old:
-            roll(previous, old, new)
-            roll(ROOT, old, new)
+        with writers(previous, "after", addresses, counts) as wait_for_old_writers:
+            restart_all_with(previous, wait_for_old_writers, wait_for_new_writers)
+            restart_all_with(ROOT, wait_for_old_writers, wait_for_new_writers)
         wait_until_raised(*nodes)
-        new()
+        wait_for_new_writers()
     assert len(counts) == 9
     assert equal_copies(nodes) == counts | {f"{name}/{n}": n for name in counts for n in range(1, counts[name] + 1)}
 
@@ -457,7 +460,8 @@ def test_a_cluster_is_upgraded_rolled_back_and_upgraded_for_good(make: Nodes, re
 @pytest.mark.parametrize("how", ["founded", "restored", "restored from its history", "recovered"])
 @pytest.mark.parametrize("release", old_release.PEERS_BY_LEVEL)
 def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_path: Path, how: str) -> None:
-    """With `max_feature_level`, an earlier release opens what this one has founded, restored or recovered."""
+    """With `max_feature_level`, an earlier release can open a directory that this one has created, restored or
+    recovered."""
     node = make.new(release)
     options = Options(max_feature_level=EARLIER_LEVELS[release])
     first = tmp_path / "first" if "restored" in how else node.path
@@ -475,7 +479,7 @@ def test_a_new_cluster_keeps_the_way_back_open(make: Nodes, release: str, tmp_pa
     assert node.start().snapshot() == {"large": "x" * 100_000, "k": 1}
 
 
-def image(path: Path) -> dict[str, str]:
+def file_hashes(path: Path) -> dict[str, str]:
     """Return the hashes of the files in a directory, without the lock and the files that SQLite makes anew each
     time."""
     names = (FILE_NAME, f"{FILE_NAME}-wal", "mark")
@@ -497,11 +501,11 @@ def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
     node.do("set", "k", 2)
     node.do("set", "large", "x" * 100_000)
     node.kill() if kill else node.close()
-    before = image(node.path)
+    before = file_hashes(node.path)
     node.tree = old_release.sources(release)
     with pytest.raises(Refused, match=r"StorageError: .*a newer release of replidict wrote it"):
         node.start()
-    assert image(node.path) == before
+    assert file_hashes(node.path) == before
     node.tree = ROOT
     node.start()
     assert node.snapshot() == {"k": 2, "large": "x" * 100_000}
@@ -517,7 +521,8 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
 
 @pytest.mark.parametrize("release", old_release.PEERS)
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, release: str) -> None:
-    """The `replidict` command of either release can read from nodes of either release, and write to them."""
+    """The `replidict` command of either release can read from nodes of either release, and write to them. Neither node
+    ignores `--fence`."""
     nodes = make.cluster(own_addresses(2), release)
     upgrade(nodes[1], kill=False)
     for tree in (ROOT, old_release.sources(release)):
@@ -537,15 +542,15 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes, releas
 @pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
 def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
     """A node from before 0.5.0 can't join, its command can't read the status, and both are told why."""
-    (here, there) = own_addresses(2)
-    node = make.new(None, here)
-    old = make.new(release, there)
-    old.join(here)
+    (new_address, old_address) = own_addresses(2)
+    node = make.new(None, new_address)
+    old = make.new(release, old_address)
+    old.join(new_address)
     start_all([node])
-    told = f"runs replidict {release}, .* talks to {OLDEST.version} and later: upgrade it"
-    with pytest.raises(Refused, match=told):
+    refusal = f"runs replidict {release}, .* talks to {OLDEST.version} and later: upgrade it"
+    with pytest.raises(Refused, match=refusal):
         old.start()
-    assert re.search(told, command(old.tree, node, "status").stderr)
+    assert re.search(refusal, command(old.tree, node, "status").stderr)
 
 
 def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
@@ -578,7 +583,7 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     nodes[0].do("set", "k", 1)
     assert equal_copies(everybody) == {"k": 1}
     upgrade(nodes[0], kill=False)
-    assert f"{joiners[1].address} runs replidict {LOWER}" in refused(nodes[0])
+    assert f"{joiners[1].address} runs replidict {LOWER}" in refusal_of_new_write(nodes[0])
     new = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
     new[str(joiners[1].address)] = LOWER
     wait_until(lambda: releases(nodes[0]) == new, "the leader has met everybody")
@@ -592,7 +597,8 @@ def releases(node: Process) -> dict[str, str]:
 
 
 def test_founders_of_both_releases(make: Nodes) -> None:
-    """They found a cluster together. A later founder that lists the older one is told to join instead."""
+    """A node of the previous release and one of this release can create a cluster together. A third node whose `peers=`
+    lists the old one is told to join instead."""
     old, new, late = own_addresses(3)
     nodes = [make.new(PREVIOUS, old, [new]), make.new(None, new, [old])]
     start_all(nodes)
@@ -602,7 +608,8 @@ def test_founders_of_both_releases(make: Nodes) -> None:
 
 
 def test_old_commands_and_programs_in_an_outage(make: Nodes) -> None:
-    """They take a node that has a `waiting_for` for one that is not a member yet, so they don't get that text."""
+    """During an outage, commands and programs of release 0.7.0 get no `waiting_for` text, because they would conclude
+    from it that the node is not a member yet."""
     own, peer = own_addresses(2)
     nodes = [make.new(None, own, [peer]), make.new(None, peer, [own])]
     start_all(nodes)

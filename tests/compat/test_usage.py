@@ -27,7 +27,8 @@ with ReplicatedDict(path, address=old, peers=[new]), ReplicatedDict.connect(new,
 
 
 def test_the_previous_release_is_named(tmp_path):
-    """Its program is listed. Its member can't answer, which the errors say, and the connection to it stays usable."""
+    """`clients` lists a program of an earlier release, and reports that release's member as missing. Calls that the old
+    member can't answer say to upgrade it, and leave the connection usable."""
     old, new = free_addresses(2)
     sources = old_release.sources(OLDEST.version)
     how = {"cwd": sources, "env": os.environ | {"PYTHONPATH": str(sources)}, "stdin": subprocess.PIPE}

@@ -33,13 +33,14 @@ def path(tmp_path):
 
 
 def test_revert_leaves_a_stopped_directory_at_its_level(path):
-    """The command doesn't know the options of the directory's program."""
+    """`revert` on a stopped directory doesn't raise its feature level, although the command doesn't know the program's
+    `max_feature_level`."""
     result = CliRunner().invoke(main, ["revert", str(path), "--at", "1"])
     assert (result.exit_code, level_of(path)) == (0, OLDEST.level), result.output
 
 
 def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
-    """That holds for the last revision before it, and for a time."""
+    """A restore to a revision or a time from before the feature level rose gives a directory at the old level."""
     moment = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1)  # times are kept to the second
     wait_until(lambda: dt.datetime.now(dt.UTC) > moment, "the moment has passed")
     ReplicatedDict(path, options=Options(max_feature_level=6)).close()  # it rises in two steps
@@ -52,7 +53,8 @@ def test_a_restore_to_before_the_rise_has_the_old_level(path, tmp_path):
 
 @SHARES
 def test_a_program_holds_the_level_of_a_node_that_it_shares(path):
-    """The node was started without the option."""
+    """A program with `max_feature_level` holds the level of a shared node, even if that node was started without the
+    option."""
     with ReplicatedDict(path, share=True) as first, ReplicatedDict(path, share=True, options=HELD):
         first["k"] = 3
         wait_until(lambda: "has max_feature_level" in str(first.status().level_waits_for), "the level is held")
@@ -60,7 +62,8 @@ def test_a_program_holds_the_level_of_a_node_that_it_shares(path):
 
 @SHARES
 def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch):
-    """So one short script that forgets the option doesn't raise the level."""
+    """Time during which `max_feature_level` held the level doesn't count towards the wait for old programs. So one
+    short script that forgets the option doesn't raise the level."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     with monkeypatch.context() as two_hours_ago:
@@ -72,7 +75,8 @@ def test_the_wait_for_programs_does_not_run_out_during_a_hold(path, monkeypatch)
 
 @SHARES
 def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
-    """The wait for the programs of 0.5.0 runs out between two runs, although level 7 is held."""
+    """If a script had `max_feature_level=6`, the time until the next run counts towards the wait for level 6, but not
+    for level 7."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     with monkeypatch.context() as two_hours_ago:
@@ -86,7 +90,8 @@ def test_short_scripts_reach_the_level_of_their_limit(path, monkeypatch):
 @pytest.mark.slow
 @SHARES
 def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatch):
-    """Its programs may be about to reconnect."""
+    """If an earlier release has opened the directory in between, the wait before the feature level rises starts again,
+    because that release's programs may be about to reconnect."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)  # the node runs in this process
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
     ReplicatedDict(path, options=Options(max_feature_level=LEVEL - 1)).close()
@@ -100,13 +105,14 @@ def test_the_wait_begins_again_after_an_earlier_release_has_run(path, monkeypatc
 
 
 def test_a_url_can_hold_the_level(tmp_path):
-    """Many applications can be given nothing else."""
+    """`max_feature_level` can be given in a URL, which is the only setting that many applications accept."""
     url = f"replidict://{tmp_path.as_posix()}?share=false&max_feature_level={OLDEST.level}"
     with open_dict(**parse_url(url)) as d:
         assert d.status().feature_level == OLDEST.level
 
 
 def test_patronis_url_can_hold_the_level():
-    """Its section has a fixed list of settings."""
+    """`max_feature_level` can be given in the URL in Patroni's `data_dir`, since Patroni's section has a fixed list of
+    settings."""
     url = f"replidict:///data?address=127.0.0.1:7000&peers=&max_feature_level={OLDEST.level}"
     assert Section.parse({"data_dir": url}).arguments()["options"] == HELD

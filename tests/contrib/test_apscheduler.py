@@ -129,7 +129,8 @@ SECOND = dt.timedelta(seconds=1)
     ],
 )
 def test_a_run_time_from_a_wrong_clock_is_corrected(replidict_dict, monkeypatch, clock, trigger, planned, expected):
-    """A time that the program has chosen stays, and so does one from a clock that is only minutes ahead."""
+    """If a job was stored while the clock was days ahead or unset, the store recomputes its next run time. A time that
+    the program chose is kept, and so is one from a clock that was only minutes ahead."""
     store = ReplidictJobStore(replidict_dict)
     monkeypatch.setattr("replidict.contrib.apscheduler.time", SimpleNamespace(time=clock.timestamp))
     store.add_job(job("it", trigger=trigger, next_run_time=planned))
@@ -228,8 +229,10 @@ def test_a_job_that_can_not_be_decoded_stops_no_other(caplog: pytest.LogCaptureF
                 other.add_job(job(name, trigger=DateTrigger(PAST)))
                 assert ran.get(timeout=WITHIN) == name
             assert "unknown here" not in [each.id for each in other.get_all_jobs()]
-        told = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
-        assert told == ['Unable to restore job "apscheduler/unknown here" here -- leaving it'] * 2  # one for each store
+        errors = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+        assert (
+            errors == ['Unable to restore job "apscheduler/unknown here" here -- leaving it'] * 2
+        )  # one for each store
         other.remove_all_jobs()
         assert len(d) == 0
 
@@ -278,11 +281,11 @@ def test_a_job_that_can_no_longer_be_decoded_stops_no_other(fails: bool) -> None
 
 def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
     """A scheduler that has run a job changes its run time only if nobody else has, and restores no removed job."""
-    late = ReplidictJobStore(replidict_dict)
+    runner = ReplidictJobStore(replidict_dict)
     other = ReplidictJobStore(replidict_dict)
     for name in ("moved", "removed", "changed", "done", "as it was"):
-        late.add_job(job(name))
-    due = {each.id: each for each in late.get_due_jobs(NOW)}
+        runner.add_job(job(name))
+    due = {each.id: each for each in runner.get_due_jobs(NOW)}
     assert len(due) == 5
 
     moved = other.lookup_job("moved")
@@ -297,19 +300,20 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
 
     for name in ("moved", "removed", "changed", "as it was"):
         due[name].next_run_time = PAST + dt.timedelta(hours=1)
-        late.update_job(due[name])
-    late.remove_job("done")  # after its last run: in the scheduler's loop, a missing job is no error
+        runner.update_job(due[name])
+    runner.remove_job("done")  # after its last run: in the scheduler's loop, a missing job is no error
     found = {each.id: each for each in other.get_all_jobs()}
     assert {name: each.next_run_time for name, each in found.items()} == {
         "moved": NOW, "changed": PAST + dt.timedelta(hours=1), "as it was": PAST + dt.timedelta(hours=1)
     }  # fmt: skip
     assert found["changed"].args == ("new",)
     with pytest.raises(JobLookupError):
-        late.remove_job("done")
+        runner.remove_job("done")
 
 
 def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
-    """If a job runs while another process changes it, its new run time is kept, unless the change sets another one."""
+    """If a job runs while another process modifies it, the run time that the scheduler has stored is kept, unless the
+    modification sets another one."""
     leader = ReplidictJobStore(replidict_dict)
     other = ReplidictJobStore(replidict_dict)
     leader.add_job(job("it"))
@@ -329,7 +333,8 @@ def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
 
 
 def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
-    """If a job's next run time can't be stored because the disk is full, nothing is due until it has been."""
+    """If a job's next run time can't be stored because the disk is full, `get_due_jobs` raises the error until the
+    write succeeds. The job is not due a second time."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("hourly"))
     store.add_job(job("once"))
@@ -347,16 +352,16 @@ def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
 
 
 def test_a_node_that_stops_does_not_end_the_scheduler(replidict_dict: Dict) -> None:
-    """If the node stops while a job is handled, only `get_due_jobs` raises an exception. From other methods, it would
-    end APScheduler's thread, and with it the jobs of all other stores."""
+    """If the node stops while a job is handled, only `get_due_jobs` raises an exception. An exception from the other
+    methods would end APScheduler's thread, and with it the jobs of all other stores."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("hourly"))
     (due,) = store.get_due_jobs(NOW)
     replidict_dict.close()
     due.next_run_time = NOW
     store.update_job(due)
-    again = store.get_next_run_time()
-    assert again is not None and again > dt.datetime.now(dt.UTC)
+    next_run_time = store.get_next_run_time()
+    assert next_run_time is not None and next_run_time > dt.datetime.now(dt.UTC)
     with pytest.raises(ClosedError):
         store.get_due_jobs(NOW)
 
@@ -427,13 +432,14 @@ def test_a_scheduler_that_shuts_down_does_not_lead(replidict_dict):
 
 
 def test_a_store_may_open_its_dict(tmp_path: Path) -> None:
-    """A store that is given the arguments of a dict opens and closes it, even if its scheduler starts again."""
+    """A store that is given the arguments of a dict opens and closes that dict each time its scheduler runs. Giving
+    both a dict and arguments, or neither, is refused."""
     store = ReplidictJobStore(path=tmp_path / "jobs", leader="jobs", pickle=True)
     for _ in range(2):
         store.start(BackgroundScheduler(timezone="UTC"), "default")
         store.shutdown()
-    both: list[dict[str, Any]] = [{}, {"d": store._d, "path": tmp_path}]
-    for wrong in both:
+    wrong_arguments: list[dict[str, Any]] = [{}, {"d": store._d, "path": tmp_path}]
+    for wrong in wrong_arguments:
         with pytest.raises(ValueError, match="either a ReplicatedDict, or the arguments"):
             ReplidictJobStore(**wrong)
 

@@ -52,7 +52,8 @@ def gunicorn(nodes):
 
 
 def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
-    """No request fails, nobody is logged out, and no job is refused, although the dict holds only twice the quota."""
+    """A site caches ten times its quota while the leader is killed. No request fails, nobody is logged out, and no job
+    is refused, although the dict holds only twice the quota."""
     free = free_addresses(6)
     raft = free[:3]
     http = free[3:]

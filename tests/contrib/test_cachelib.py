@@ -54,17 +54,17 @@ def test_flask_caching_keeps_responses(tmp_path: Path) -> None:
     app = Flask(__name__)
     options = {"path": tmp_path, "pickle": True}
     cache = Cache(app, config={"CACHE_TYPE": "replidict.contrib.cachelib.ReplidictCache", "CACHE_OPTIONS": options})
-    made = []
+    view_calls = []
 
     @app.get("/")
     @cache.cached()
     def page() -> Response:
-        made.append(1)
+        view_calls.append(1)
         return Response("made once", status=203)
 
     answers = [app.test_client().get("/") for _ in range(2)]
     assert [(answer.text, answer.status_code) for answer in answers] == [("made once", 203)] * 2
-    assert made == [1]
+    assert view_calls == [1]
 
 
 def test_counters_expire(replidict_dict: Dict) -> None:

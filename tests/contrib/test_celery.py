@@ -27,7 +27,7 @@ SENDER = "celery/shop/sender"
 
 
 class Beats:
-    """Makes beats that share a dict and a clock, and collects what they send."""
+    """Creates beat schedulers that share a dict and a clock, and collects the tasks that they send."""
 
     def __init__(self, path):
         self.arguments = {"share": False, "options": QUICK, "timeout": 60.0}
@@ -70,17 +70,18 @@ def beats(tmp_path):
 
 
 def test_one_beat_sends_and_its_successor_carries_on(beats):
-    """The interval counts from the last run, whoever sent it. A beat that is closed hands over at once."""
-    one = beats.start({"job": 60})
-    two = beats.start({"job": 60})
-    assert beats.after(60, two) == [] and beats.after(0, one, two) == ["job"]
-    one.close()
-    assert beats.after(59, two) == [] and beats.after(1, two) == ["job"]
-    assert beats.d["celery/shop/runs/job"]["total_run_count"] == two.schedule["job"].total_run_count == 2
+    """Of two beats, only one sends a task. When it is closed, the other takes over at once, and counts the interval
+    from the last run."""
+    first = beats.start({"job": 60})
+    second = beats.start({"job": 60})
+    assert beats.after(60, second) == [] and beats.after(0, first, second) == ["job"]
+    first.close()
+    assert beats.after(59, second) == [] and beats.after(1, second) == ["job"]
+    assert beats.d["celery/shop/runs/job"]["total_run_count"] == second.schedule["job"].total_run_count == 2
 
 
 def test_a_restart_before_the_first_run_does_not_restart_the_interval(beats):
-    """The start of a new entry is recorded too."""
+    """If beat restarts before an entry's first run, the interval still counts from when the entry was first seen."""
     beats.start({"job": 60}).close()
     beats.after(50)
     assert beats.after(10, beats.start({"job": 60})) == ["job"]
@@ -104,14 +105,16 @@ TO_1970 = -datetime(2027, 3, 26, 12, 0, tzinfo=UTC).timestamp()
 
 @pytest.mark.parametrize("every", [60, crontab()], ids=["interval", "crontab"])
 def test_a_clock_that_was_ahead_does_not_silence_an_entry(beats, caplog, every):
-    """It continues from the moment of the correction."""
+    """If the clock was a day ahead and is corrected, an entry is sent again one period after the correction, and the
+    log warns once."""
     beat = beats.start({"job": every})
     assert beats.after(DAY, beat) == ["job"] and beats.after(-DAY, beat) == []
     assert beats.after(60, beat) == ["job"] and caplog.text.count("a clock is or was wrong") == 1
 
 
 def test_a_running_beat_notices_that_the_clock_was_set_back(beats, monkeypatch):
-    """It doesn't wait for the time at which it had planned to check the entry."""
+    """If the clock is set back, a running beat checks its entries again, instead of waiting until the time that it had
+    planned."""
     monkeypatch.setattr(adapter, "time", SimpleNamespace(time=lambda: beats.now.timestamp(), monotonic=time.monotonic))
     beat = Scheduler(beats.app({"job": 60}))
     assert [beats.after(seconds, beat) for seconds in (0, DAY, -DAY, 60)] == [[], ["job"], [], ["job"]]
@@ -119,7 +122,8 @@ def test_a_running_beat_notices_that_the_clock_was_set_back(beats, monkeypatch):
 
 @pytest.mark.parametrize(("wrong_by", "is_new"), [(-2 * DAY, False), (TO_1970, False), (TO_1970, True)])
 def test_a_clock_that_was_behind_causes_no_extra_run(beats, wrong_by, is_new):
-    """The correction doesn't look like an outage."""
+    """If the clock was far behind and is corrected, beat doesn't take the jump for an outage, and sends no
+    extra run."""
     if not is_new:
         beats.start({"job": DAY}).close()
     beats.after(wrong_by)
@@ -128,7 +132,8 @@ def test_a_clock_that_was_behind_causes_no_extra_run(beats, wrong_by, is_new):
 
 
 def test_a_clock_that_is_minutes_behind_repeats_no_crontab(beats):
-    """The successor comes to the same time of day again."""
+    """If the clock is set back by five minutes after a crontab's run, that run is not sent again when its time comes a
+    second time."""
     beat = beats.start({"job": crontab(minute=30)})
     assert [beats.after(seconds, beat) for seconds in (1800, -300, 300)] == [["job"], [], []]
 
@@ -152,23 +157,25 @@ def pause_at(monkeypatch, d, method, meanwhile):
     ids=["before its claim", "after its claim", "until the next run"],
 )
 def test_a_paused_sender_repeats_nothing(beats, monkeypatch, method, seconds, by_successor, in_all):
-    """When it wakes up, it sends its run only if the successor has sent neither that run nor a later one."""
-    one = beats.start({"job": 60})
-    two = beats.start({"job": 60})
+    """A sender is paused while it claims a run, and another beat takes over. When the first one wakes up, it sends its
+    run only if the successor has sent neither that run nor a later one."""
+    first = beats.start({"job": 60})
+    second = beats.start({"job": 60})
     meanwhile = []
 
     def take_over():
         beats.expire_sender()
-        meanwhile.append(beats.after(seconds, two))
+        meanwhile.append(beats.after(seconds, second))
 
     pause_at(monkeypatch, beats.d, method, take_over)
-    woken = beats.after(60, one)
+    woken = beats.after(60, first)
     assert meanwhile == [["job"] * by_successor] and meanwhile[0] + woken == ["job"] * in_all
 
 
 @pytest.mark.parametrize(("error", "applied"), [(NotCommitted, False), (OutcomeUnknown, False), (OutcomeUnknown, True)])
 def test_a_failed_claim_loses_no_run(beats, caplog, error, applied):
-    """Whatever became of the write, the run is sent once."""
+    """If the write that claims a run fails, the run is still sent exactly once, whether or not the write
+    was applied."""
     beat = beats.start({"job": 60})
     fail_next(beats.d, error, applied=applied)
     assert beats.after(60, beat) == ["job"] and "sends nothing until" in caplog.text
@@ -188,7 +195,8 @@ def test_a_crontab_keeps_its_local_time(beats):
 
 @pytest.mark.parametrize(("hour", "zone"), [(13, "UTC"), (22, "Asia/Tokyo")])
 def test_a_moved_crontab_waits_for_its_new_time(beats, hour, zone):
-    """It is not sent at once just because the new time has passed since the last run."""
+    """If a crontab's hour or time zone is changed, the entry is not sent at once just because the new time has passed
+    since its last run."""
     beats.start({"job": crontab(hour=22, minute=0)}).close()
     beats.after(2 * 3600)
     beat = beats.start({"job": crontab(hour=hour, minute=0)}, timezone=zone)
@@ -196,7 +204,7 @@ def test_a_moved_crontab_waits_for_its_new_time(beats, hour, zone):
 
 
 def test_a_changed_interval_counts_from_the_last_run(beats):
-    """It does not start over."""
+    """If an entry's interval is changed, the new interval counts from the last run, not from the restart."""
     beats.start({"job": 60}).close()
     beats.after(50)
     beat = beats.start({"job": 70})
@@ -204,7 +212,8 @@ def test_a_changed_interval_counts_from_the_last_run(beats):
 
 
 def test_the_record_of_a_removed_entry_expires_unless_it_comes_back(beats):
-    """During a deployment, senders with and without an entry may take turns."""
+    """When an entry is removed from the schedule, its record gets a ttl. If the entry comes back, as can happen during
+    a deployment, the ttl is removed, and the interval continues."""
     beats.start({"job": 60}).close()
     beats.start({}).close()
     assert beats.after(50) == [] and beats.d.ttl("celery/shop/runs/job") > 80_000
@@ -213,7 +222,8 @@ def test_the_record_of_a_removed_entry_expires_unless_it_comes_back(beats):
 
 
 def test_entries_from_everywhere(beats):
-    """Entries are also added by `on_after_configure`, by Celery for its result backend, and at run time."""
+    """The scheduler also records entries that are added by `on_after_configure`, by Celery itself, and at run time. A
+    very long name is stored as a hash."""
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.on_after_configure.connect(lambda sender, **_: sender.add_periodic_task(60, sender.signature("a")), weak=False)
     app.config_from_object({"beat_replidict": beats.setting})
@@ -224,7 +234,7 @@ def test_entries_from_everywhere(beats):
 
 
 def test_the_settings_of_django(beats):
-    """With a namespace, the setting has its prefix, like Celery's own."""
+    """With Django's settings namespace, the scheduler reads `CELERY_BEAT_REPLIDICT`, like Celery's own settings."""
     app = Celery("shop", set_as_current=False)
     app.config_from_object({"CELERY_BEAT_REPLIDICT": beats.setting | {"prefix": "beat/"}}, namespace="CELERY")
     Scheduler(app).tick()
@@ -232,12 +242,12 @@ def test_the_settings_of_django(beats):
 
 
 def test_apps_with_different_names_have_a_sender_each(beats):
-    """They can share a cluster."""
+    """Two apps with different names can share a dict, and each has its own sender."""
     assert beats.after(60, beats.start({"a": 60}), beats.start({"b": 60}, name="other")) == ["a", "b"]
 
 
 def test_a_faulty_schedule_does_not_stop_the_others(beats, caplog):
-    """Its error is logged."""
+    """If one entry's schedule raises an error, that is logged, and the other entries are still sent."""
 
     class Faulty(schedule):
         def is_due(self, last_run_at):
@@ -248,12 +258,13 @@ def test_a_faulty_schedule_does_not_stop_the_others(beats, caplog):
 
 
 def test_a_sender_without_a_broker_claims_nothing_and_resigns(beats, caplog):
-    """A beat that can reach the broker then sends the run."""
+    """A sender that can't reach its broker doesn't claim the run that is due, and resigns. Another beat then sends that
+    run."""
     [address] = free_addresses(1)
-    one = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//")
-    two = beats.start({"job": 60})
-    assert beats.after(60, one) == [] and "can't reach the broker" in caplog.text
-    assert beats.after(0, one, two) == ["job"]
+    first = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//")
+    second = beats.start({"job": 60})
+    assert beats.after(60, first) == [] and "can't reach the broker" in caplog.text
+    assert beats.after(0, first, second) == ["job"]
 
 
 @pytest.fixture
@@ -273,7 +284,8 @@ def connecting(monkeypatch):
 
 
 def test_a_beat_fails_over_to_another_broker_and_stays_there(beats, connecting):
-    """So do Celery's own scheduler and its workers."""
+    """With several broker URLs, a beat tries each in turn, and keeps using the one that works until that fails, as
+    Celery's own scheduler does."""
     tried = []
     down = {"a", "b"}
 
@@ -290,7 +302,8 @@ def test_a_beat_fails_over_to_another_broker_and_stays_there(beats, connecting):
 
 
 def test_a_beat_that_is_replaced_while_it_connects_still_sends(beats, connecting):
-    """If connecting takes longer than the sender's key lasts, that happens to every beat."""
+    """If another beat becomes the sender while this one connects to the broker, this one still sends the runs that are
+    due. Otherwise no beat would send if connecting always outlasts the sender's ttl."""
     beat = beats.start({"a": 60, "b": 60})
 
     def replace(_):
@@ -302,7 +315,8 @@ def test_a_beat_that_is_replaced_while_it_connects_still_sends(beats, connecting
 
 
 def test_a_broker_that_fails_while_sending_costs_one_run(beats, caplog):
-    """That run may have arrived, so it is not repeated. The other runs that are due are not claimed in that tick."""
+    """If sending a run fails, that run is not repeated, because it may have arrived. The other runs that are due are
+    sent at a later tick."""
     beat = beats.start({"a": 60, "b": 60})
     working = beat.app.send_task
     beat.app.send_task = lambda *args, **options: 1 / 0
@@ -313,7 +327,7 @@ def test_a_broker_that_fails_while_sending_costs_one_run(beats, caplog):
 
 
 def test_an_entry_that_always_fails_starves_no_other(beats):
-    """Not even if it is due at every tick."""
+    """An entry that fails at every tick doesn't keep another entry from being sent."""
     beat = beats.start({"a": 60, "b": 60})
     beat.schedule["a"].args = [BeatLazyFunc(lambda: 1 / 0)]
     for _ in range(2):
@@ -323,12 +337,13 @@ def test_an_entry_that_always_fails_starves_no_other(beats):
 
 
 def test_a_sender_that_hangs_is_replaced(beats):
-    """Its process and its node are alive, but only its loop renews the key."""
+    """If the sender stops ticking, another beat takes over after the ttl, even though the sender's process and node are
+    alive."""
     beats.setting["ttl"] = 1
     beats.start({"job": 60})
-    two = beats.start({"job": 60})
+    successor = beats.start({"job": 60})
     beats.after(60)
-    wait_until(lambda: beats.after(0, two) == ["job"], "the other beat has taken over")
+    wait_until(lambda: beats.after(0, successor) == ["job"], "the other beat has taken over")
 
 
 @pytest.fixture
@@ -344,7 +359,8 @@ def stopping():
 
 
 def test_a_shutdown_waits_until_the_claimed_run_is_sent(beats, monkeypatch, stopping):
-    """The next run is left to the successor."""
+    """If SIGTERM arrives after a beat has claimed a run, it sends that run before it exits. The next run is left to its
+    successor."""
     monkeypatch.setattr(adapter, "SHUTDOWN_WAIT", 600.0)
     beat = beats.start({"a": 60, "b": 60})
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
@@ -355,7 +371,7 @@ def test_a_shutdown_waits_until_the_claimed_run_is_sent(beats, monkeypatch, stop
 
 
 def test_a_shutdown_does_not_wait_for_a_broker_that_hangs(beats, monkeypatch, stopping):
-    """One SIGTERM is enough."""
+    """If the broker hangs while a run is sent, a single SIGTERM still ends the beat after a short wait."""
     monkeypatch.setattr(adapter, "SHUTDOWN_WAIT", 0.05)
     beat = beats.start({"job": 60})
 
@@ -372,7 +388,7 @@ def test_a_shutdown_does_not_wait_for_a_broker_that_hangs(beats, monkeypatch, st
 
 
 def test_a_beat_in_a_thread(beats):
-    """Only the main thread may set signal handlers."""
+    """A beat can tick in a thread other than the main one, where it may not set signal handlers."""
     beat = beats.start({"job": 60})
     beats.after(60)
     thread = threading.Thread(target=beat.tick)
@@ -382,7 +398,8 @@ def test_a_beat_in_a_thread(beats):
 
 
 def test_a_beat_waits_for_its_cluster_but_not_for_a_closed_dict(beats, caplog):
-    """Without a cluster to connect to, it logs why and tries again. If its node has stopped, it exits."""
+    """A beat that can't connect to its cluster logs why, and keeps running. If its dict is closed, `tick` raises
+    `ClosedError`."""
     beats.start({"job": 60}, beat_replidict={"connect": free_addresses(1), "timeout": 0.1}).close()
     assert "sends nothing until" in caplog.text
     beat = beats.start({"job": 60})
@@ -392,7 +409,8 @@ def test_a_beat_waits_for_its_cluster_but_not_for_a_closed_dict(beats, caplog):
 
 
 def test_the_banner_opens_nothing_and_shows_no_secret(beats, tmp_path):
-    """Celery makes a lazy scheduler just to print its `info`."""
+    """The lazy scheduler that Celery creates just to print its `info` opens no dict, and its `info` doesn't contain the
+    secret."""
     setting = {"path": tmp_path / "lazy", "address": free_addresses(1)[0], "peers": [], "secret": "not for the log"}
     beat = Scheduler(beats.app({}, beat_replidict=setting), lazy=True)
     beat.close()
@@ -410,6 +428,6 @@ def test_the_banner_opens_nothing_and_shows_no_secret(beats, tmp_path):
     ],
 )
 def test_a_wrong_setting(beats, setting):
-    """The error names the setting."""
+    """An invalid `beat_replidict` raises `ImproperlyConfigured`, with the name of that setting."""
     with pytest.raises(ImproperlyConfigured, match="beat_replidict"):
         Scheduler(beats.app({}, beat_replidict=setting))

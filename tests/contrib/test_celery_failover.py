@@ -90,7 +90,8 @@ def first_to_send(beats, after):
 
 
 def test_the_sender_is_killed_and_paused_again_and_again(tmp_path):
-    """Sending resumes within the ttl. No run is sent twice, and no schedule restarts or catches up in a burst."""
+    """The sending beat is repeatedly killed, paused or stopped, and another one takes over within the ttl. No run is
+    sent twice, and no schedule restarts or catches up in a burst."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
         beats = []
@@ -128,7 +129,8 @@ def test_the_sender_is_killed_and_paused_again_and_again(tmp_path):
 
 
 def test_a_beat_that_is_embedded_in_a_worker_hands_over_to_a_connected_one(tmp_path):
-    """`worker -B` runs beat in a forked process, here with a shared node. It resigns when the worker stops."""
+    """A beat that `worker -B` runs in a forked process resigns when the worker stops, and a connected beat
+    takes over."""
     member, embedded = free_addresses(2)
     with ExitStack() as stack:
         d = stack.enter_context(ReplicatedDict(tmp_path / "member", address=member, timeout=60))

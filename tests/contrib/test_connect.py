@@ -47,7 +47,8 @@ def prefixes(d):
 
 
 def test_caches_and_limits_share_one_connection(d):
-    """Settings, arguments and URIs take `connect`, as a string or a list. The first address may be dead."""
+    """Adapters with the same `connect` addresses share one dict, whether those come as a string, a list or a URL. The
+    first address may be unreachable."""
     addresses = [free_addresses(1)[0], d.status().address]
     joined = ",".join(addresses)
     for_django = django.ReplidictCache("", {"OPTIONS": {"connect": addresses, "secret": SECRET}})
@@ -70,7 +71,7 @@ def test_caches_and_limits_share_one_connection(d):
 
 
 def test_tooz(d):
-    """A coordinator connects through its URL."""
+    """A tooz coordinator with `connect=` in its URL keeps its groups and locks in that cluster."""
     coordinator = coordination.get_coordinator(f"replidict://?connect={d.status().address}", b"me", secret=SECRET)
     coordinator.start()
     try:
@@ -104,7 +105,8 @@ def test_an_adapter_connects_on_first_use(tmp_path):
 
 
 def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkeypatch):
-    """The adapters' dicts stop, as after a restore. The same objects then work again, and none blocks an event loop."""
+    """If the cluster is replaced by a new one at the same address, as after a restore, every adapter object reconnects
+    and works again. None blocks an event loop while it connects."""
     (address,) = free_addresses(1)
     real_connect = ReplicatedDict.connect
 

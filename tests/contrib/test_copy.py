@@ -67,40 +67,48 @@ OTHERS = {
 }
 
 
-def copied(make, **arguments):
+def prefixes_copied_by(make, **arguments):
+    """Create an adapter, and return the prefixes that its dict copies. None means all keys."""
     with make(**arguments) as d:
         opened.close_all()
         return copy_of(d).prefixes
 
 
 def test_what_each_adapter_copies(node, address):
+    """By default, caches copy nothing, and with `linearizable=False` only their own prefixes. The other adapters copy
+    their own prefix."""
     for prefix, make in CACHES.items():
-        assert copied(make, connect=address) == ()
-        assert set(copied(make, connect=address, linearizable=False)) == {prefix, f"replidict.expires/{prefix}"}
+        assert prefixes_copied_by(make, connect=address) == ()
+        assert set(prefixes_copied_by(make, connect=address, linearizable=False)) == {
+            prefix,
+            f"replidict.expires/{prefix}",
+        }
     for prefixes, make in OTHERS.items():
-        assert copied(make, connect=address) == prefixes
+        assert prefixes_copied_by(make, connect=address) == prefixes
 
 
 @pytest.mark.parametrize(("copy", "prefixes"), [(True, None), (False, ()), (["a/", "b/"], ("a/", "b/"))])
 def test_every_adapter_accepts_copy(node, address, copy, prefixes):
     for make in (CACHES | OTHERS).values():
-        assert copied(make, connect=address, copy=copy) == prefixes
+        assert prefixes_copied_by(make, connect=address, copy=copy) == prefixes
 
 
 @pytest.mark.parametrize(("text", "prefixes"), [("true", None), ("False", ()), ("a/,b/", ("a/", "b/"))])
 def test_copy_in_a_uri(node, address, text, prefixes):
-    assert copied(storage_from_string(f"replidict://?connect={address}&copy={text}")._open) == prefixes
+    assert prefixes_copied_by(storage_from_string(f"replidict://?connect={address}&copy={text}")._open) == prefixes
 
 
 @pytest.mark.parametrize("make", [CACHES["cachelib/"], OTHERS["apscheduler/",]])
 def test_an_embedded_node_has_everything(tmp_path, make):
-    assert copied(make, path=tmp_path, share=False, options=QUICK, copy=False) is None
+    """An adapter that runs the node itself has all keys, even with `copy=False`. An invalid `copy` is still refused."""
+    assert prefixes_copied_by(make, path=tmp_path, share=False, options=QUICK, copy=False) is None
     with pytest.raises(ValueError, match="copy=1"):
         make(path=tmp_path, share=False, copy=1)
 
 
 def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch):
-    """That includes adapters that are created after it was opened. Their reads then outlast an outage."""
+    """The dict that adapters share copies the prefixes of all of them. If an adapter is created later, the dict is
+    replaced by one that also copies its prefix. Local reads then work during an outage."""
     monkeypatch.setattr(opened, "GRACE", 0)
     sessions = ReplidictCache(connect=address)
     pages = ReplidictCache(connect=address, prefix="p/", linearizable=False)
@@ -117,6 +125,8 @@ def test_a_shared_dict_copies_what_any_adapter_needs(node, address, monkeypatch)
 
 
 def test_a_cache_for_each_customer_does_not_open_a_connection_for_each(node, address):
+    """With many caches that copy different prefixes, the shared dict is replaced only `REPLACEMENTS` times, not once
+    for each."""
     dicts = []
     for customer in range(10):
         cache = ReplidictCache(connect=address, prefix=f"{customer}/", linearizable=False)
@@ -126,7 +136,8 @@ def test_a_cache_for_each_customer_does_not_open_a_connection_for_each(node, add
 
 
 def test_writes_that_read_first_are_not_committed_in_an_outage(node, address):
-    """They fail like other writes, so that a program knows that it may repeat them."""
+    """During an outage, cache and rate-limit writes that have to read first raise `NotCommitted` like other writes, so
+    that a program knows that it may repeat them."""
     with ReplicatedDict.connect(address, copy=False, timeout=60) as d:
         cache = django_cache(d, MAX_ENTRIES=10)
         limit, awaited = (storage(d=d, timeout=0.01) for storage in (ReplidictStorage, AsyncReplidictStorage))
@@ -157,6 +168,7 @@ def test_an_adapter_that_is_created_in_an_outage_disturbs_no_other(node, address
 
 
 def test_very_many_keys_and_large_values(d):
+    """With `copy=False`, a cache can set and get thousands of keys and several large values in one call."""
     cache = ReplidictCache(d)
     values = {f"{number:0200}": number for number in range(3000)}
     values |= {f"large {number}": "x" * 2**21 for number in range(4)}
@@ -165,6 +177,8 @@ def test_very_many_keys_and_large_values(d):
 
 
 def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
+    """With `copy=False`, the Prometheus collector asks the node for the queues' counts. In an event loop it doesn't
+    wait for the answer, but uses the last one."""
     d.queue("mail/").put("hello")
 
     def registry_of(d):
@@ -186,6 +200,7 @@ def test_the_collector_asks_the_node_but_never_blocks_a_loop(node, d):
 
 
 def test_the_helpers_for_tests_need_no_copy(d):
+    """`fail_next` and `steal_lock` work with a dict that is connected with `copy=False`."""
     fail_next(d, NotCommitted)
     with pytest.raises(NotCommitted):
         d["key"] = 1

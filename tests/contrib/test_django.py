@@ -152,7 +152,8 @@ def test_max_entries_limits_only_its_own_alias(aliases, settings, own, other):
 
 
 def test_max_entries_spares_what_it_cannot_tell_apart(aliases):
-    """If a key function hides which alias an entry belongs to, a warning names the remedy."""
+    """If a key function hides which alias an entry belongs to, `MAX_ENTRIES` doesn't evict the other alias's entries,
+    and a warning says to set a prefix."""
     limited, unlimited = aliases(HASHED, HASHED)
     unlimited.set_many(kept := dict.fromkeys("abcde", 1))
     with pytest.warns(UserWarning, match='"prefix"'):
@@ -161,7 +162,8 @@ def test_max_entries_spares_what_it_cannot_tell_apart(aliases):
 
 
 def test_a_prefix_bounds_clear(aliases):
-    """A prefix that overlaps the default ones is refused."""
+    """`clear` removes only the entries under the cache's own prefix. A prefix that overlaps the default one is
+    refused."""
     for cleared, other in (both := aliases({}, {}, "&prefix=pages/")), both[::-1]:
         cleared.set("key", 1)
         other.set("key", 2)
@@ -176,6 +178,8 @@ def test_open_needs_no_majority(tmp_path):
     """`open` starts this machine's node although the other machines are not there yet."""
     addresses = free_addresses(3)
     ReplidictCache(tmp_path, {"OPTIONS": {**QUICK, "address": addresses[0], "peers": addresses, "share": False}}).open()
+
+    # The node is running, so the directory is locked.
     with pytest.raises(ReplidictError, match="open"):
         ReplicatedDict(tmp_path, address=addresses[0], peers=addresses)
 

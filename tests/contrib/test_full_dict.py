@@ -31,11 +31,13 @@ def small(tmp_path, monkeypatch):
 
 
 def leave_room(d, count):
+    """Fill the dict until only about `count` bytes are free."""
     d["filler"] = b"x" * (10_000 - d.status().dict_bytes - 320 - count)
 
 
 def test_django_fails_as_with_memcached(small, caplog):
-    """No page fails because it can't be cached, and no key keeps an outdated value. One warning is logged."""
+    """If the dict is full, Django's cache drops writes without an exception, as with Memcached, and no key keeps an
+    outdated value. One warning is logged."""
     cache = django_cache(small)
     cache.set_many({"a": 1, "b": 1})
     cache.set("a", LARGE)
@@ -46,20 +48,22 @@ def test_django_fails_as_with_memcached(small, caplog):
 
 
 def test_a_django_session_is_not_lost_silently(small):
-    """Unless the database has it, too."""
+    """If the dict is full, writing a session that is only in the cache raises `DictFull`. A session that is also in the
+    database is just dropped from the cache."""
     cache = django_cache(small)
-    only = "django.contrib.sessions.cacheid"
-    also = "django.contrib.sessions.cached_dbid"
-    cache.set_many({only: 1, also: 1})
-    for write, key in ((cache.set, only), (cache.add, only + "2")):
+    cache_only = "django.contrib.sessions.cacheid"
+    also_in_database = "django.contrib.sessions.cached_dbid"
+    cache.set_many({cache_only: 1, also_in_database: 1})
+    for write, key in ((cache.set, cache_only), (cache.add, cache_only + "2")):
         with pytest.raises(DictFull):
             write(key, LARGE)
-    cache.set(also, LARGE)
-    assert cache.get_many([only, also]) == {only: 1}
+    cache.set(also_in_database, LARGE)
+    assert cache.get_many([cache_only, also_in_database]) == {cache_only: 1}
 
 
 def test_cachelib_returns_its_results_for_errors(small):
-    """No key keeps an outdated value, except for a session, which raises the error."""
+    """If the dict is full, cachelib's methods return their usual results for a failure, and no key keeps an outdated
+    value. Writing a session raises `DictFull` instead."""
     cache = ReplidictCache(small)
     cache.set_many({"a": 1, "session:id": 1})
     leave_room(small, 0)
@@ -71,7 +75,8 @@ def test_cachelib_returns_its_results_for_errors(small):
 
 
 def test_an_entry_without_room_for_its_deadline_is_added(small):
-    """`add` takes two writes. If only the first one fits, the caller must learn that the entry is there."""
+    """If the dict has room for an entry but not for a second key with its deadline, `add` still stores the entry and
+    returns True."""
     cache = ReplidictCache(small)
     leave_room(small, 1000)
     assert (cache.add("a", 1, 600), cache.get("a"), len(small)) == (True, 1, 2)
@@ -82,7 +87,8 @@ def test_an_entry_without_room_for_its_deadline_is_added(small):
     [(django_cache, "django.contrib.sessions.cacheid", ["b"]), (ReplidictCache, "session:id", ["a", "c"])],
 )
 def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, result):
-    """The outdated value is removed, and the call's other values are stored. Only a session raises the error."""
+    """If one value of a `set_many` is too large, its key's old value is removed, and the other values are stored. Only
+    a session that is too large raises the error."""
     cache = make(small)
     huge = bytes(QUICK.max_value_bytes + 1)
     cache.set_many({"b": "outdated", session: "kept"})
@@ -97,7 +103,8 @@ def test_a_value_that_is_too_large_is_left_out(small, caplog, make, session, res
 @pytest.mark.parametrize("pickle", [False, True])
 @pytest.mark.filterwarnings("ignore:An exception has been raised during a pickling")
 def test_a_value_that_cannot_be_encoded_removes_the_outdated_ones(small, make, pickle):
-    """Callers such as Flask-Caching and Django's engine `cached_db` only log the error."""
+    """If a value can't be encoded, `set_many` removes the old values of its keys before it raises. Callers such as
+    Flask-Caching only log the error, and would otherwise read outdated values."""
     cache = make(small, pickle=pickle)
     cache.set_many({"a": 1, "b": 1})
     with pytest.raises((EncodingError, TypeError)):
@@ -107,7 +114,8 @@ def test_a_value_that_cannot_be_encoded_removes_the_outdated_ones(small, make, p
 
 @pytest.mark.parametrize("make", [django_cache, ReplidictCache])
 def test_a_write_that_fails_in_an_outage_removes_nothing_later(small, make):
-    """By then, the key may be another process's lock or counter. Or it is a session with a prefix of its own."""
+    """If a cache write fails during an outage, the key's old value is not removed afterwards. By then, the key may be
+    another process's lock or counter."""
     cache = make(small)
     cache.set("a", 1)
     fail_next(small, NotCommitted)
@@ -118,7 +126,8 @@ def test_a_write_that_fails_in_an_outage_removes_nothing_later(small, make):
 
 @pytest.mark.parametrize("write", [methodcaller("set", CACHED_DB, 2), methodcaller("delete", CACHED_DB)])
 def test_the_copy_of_a_session_in_the_database_is_removed_after_an_outage(small, write):
-    """The database has changed already, so the copy would undo that change, or a logout."""
+    """If changing or deleting a `cached_db` session fails during an outage, its cached copy is removed afterwards. The
+    database has already changed, so the copy would undo that change, or a logout."""
     cache = django_cache(small)
     cache.set(CACHED_DB, 1)
     fail_next(small, NotCommitted)
@@ -136,7 +145,8 @@ def test_the_copy_of_a_session_in_the_database_is_removed_after_an_outage(small,
     ],
 )
 def test_a_session_takes_what_other_stores_take(small, monkeypatch, make, key, text):
-    """Only the parts that the dict doesn't store are converted. What no store takes is refused by its path."""
+    """A session may contain enums and subclasses of str or dict, as with other stores: they are converted to plain
+    types. Any other object is refused, and the error gives its path in the session."""
     monkeypatch.setattr("replidict.contrib.django.settings", global_settings)
     step = StrEnum("Step", "ADDRESS").ADDRESS
     day = date(2026, 1, 1)

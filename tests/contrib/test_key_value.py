@@ -63,11 +63,11 @@ def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
     async def rounded(found: Awaitable[list[tuple[Any, float | None]]]) -> object:
         return [(value, left and round(left / 10)) for value, left in await found]
 
-    async def names(store: Any) -> object:
+    async def collections_with_keys(store: Any) -> object:
         """The collections that have keys."""
         return {name for name in await store.collections() if await store.keys(name)}
 
-    async def first(store: Any) -> object:
+    async def count_limited_keys(store: Any) -> object:
         """Only counts the keys, because each store decides which ones come first."""
         some = await store.keys(collection, limit=2)
         limit = len(await store.keys(collection, limit=0))
@@ -84,8 +84,8 @@ def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
         lambda store: store.put_many(keys, [value] * len(keys), collection=collection, ttl=ttl),
         lambda store: store.delete(key, collection=collection),
         lambda store: store.delete_many(keys, collection=collection),
-        names,
-        first,
+        collections_with_keys,
+        count_limited_keys,
         sorted_keys,
     ]
     return draw.choice(calls)

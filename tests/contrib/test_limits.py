@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 Dict = ReplicatedDict[str, Any]
 
-PATIENT = 60.0
+LONG_TIMEOUT = 60.0
 """A timeout for calls that must succeed. Callers of one key take turns, which is slow on a busy machine."""
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
@@ -47,14 +47,15 @@ def test_the_tests_of_limits(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("first", "second"), [(86_400, 0), (0, -86_400), (0, -1.7e9)])
 def test_a_moving_window_outlasts_no_wrong_clock(replidict_dict: Dict, monkeypatch, first, second) -> None:
-    """The limit holds, and ends after one window, although the second clock is far behind the first."""
-    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
-    let_in = []
+    """If hits are counted by two clocks, of which the second is far behind, a moving window still enforces its limit,
+    and ends after one window."""
+    storage = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
+    allowed = []
     for off in (first, second, second):
         monkeypatch.setattr("replidict.contrib.limits.time", SimpleNamespace(time=lambda off=off: time.time() + off))
-        let_in.append(storage.acquire_entry("alice", 2, 600))
+        allowed.append(storage.acquire_entry("alice", 2, 600))
     began, hits = storage.get_moving_window("alice", 2, 600)
-    assert (let_in, hits) == ([True, True, False], 2) and began == pytest.approx(time.time() + second, abs=60)
+    assert (allowed, hits) == ([True, True, False], 2) and began == pytest.approx(time.time() + second, abs=60)
     assert replidict_dict.ttl("limits/moving/alice") <= 601
 
 
@@ -64,11 +65,11 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
     limit = RateLimitItemPerYear(25)
 
     def ask(d: Dict) -> int:
-        limiter = getattr(limits.strategies, strategy)(ReplidictStorage(d=d, timeout=PATIENT))
+        limiter = getattr(limits.strategies, strategy)(ReplidictStorage(d=d, timeout=LONG_TIMEOUT))
         return sum(limiter.hit(limit, "alice") for _ in range(15))
 
     async def ask_at_once(d: Dict) -> int:
-        limiter = getattr(limits.aio.strategies, strategy)(AsyncReplidictStorage(d=d, timeout=PATIENT))
+        limiter = getattr(limits.aio.strategies, strategy)(AsyncReplidictStorage(d=d, timeout=LONG_TIMEOUT))
         return sum(await asyncio.gather(*(limiter.hit(limit, "alice") for _ in range(15))))
 
     with ThreadPoolExecutor(6) as pool:
@@ -79,7 +80,7 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
 
 def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
     """In moving and sliding windows, a refused request writes nothing to the dict."""
-    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
+    storage = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
     for acquire in (storage.acquire_entry, storage.acquire_sliding_window_entry):
         assert acquire("alice", 2, 10**8, 2)
         revision = replidict_dict.revision
@@ -89,14 +90,15 @@ def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
 
 def test_a_moving_window_stays_small(replidict_dict: Dict) -> None:
     """However many requests a moving window lets in, its value has a few hundred entries at most."""
-    storage = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
+    storage = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
     assert all(storage.acquire_entry("alice", 1000, 1) for _ in range(500))
     assert len(replidict_dict["limits/moving/alice"]) <= 201
 
 
 def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
-    """A fixed window ends in time, even if the dict still shows it, and the next hit begins a new one."""
-    storage: Any = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
+    """A fixed window's count is 0 as soon as its time is over, even if the dict still has the key, and the next hit
+    begins a new window."""
+    storage: Any = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
     assert [storage.incr("bob", 60, amount) for amount in (0, 2, 0, 1)] == [0, 2, 2, 3]
     assert storage.incr("alice", 0.1, 3) == 3
     time.sleep(0.11)
@@ -106,8 +108,8 @@ def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
 def test_keys_do_not_collide(replidict_dict: Dict) -> None:
     """Storages with different prefixes, different kinds of windows and other keys in the dict don't interfere."""
     replidict_dict["mine"] = 1
-    first = ReplidictStorage(d=replidict_dict, timeout=PATIENT)
-    second = ReplidictStorage(d=replidict_dict, prefix="second/", timeout=PATIENT)
+    first = ReplidictStorage(d=replidict_dict, timeout=LONG_TIMEOUT)
+    second = ReplidictStorage(d=replidict_dict, prefix="second/", timeout=LONG_TIMEOUT)
     assert (first.incr("a", 60), second.incr("a", 60), first.incr("a", 60)) == (1, 1, 2)
     assert first.acquire_entry("a", 1, 60)
     assert (first.get("a"), first.reset(), first.get("a"), second.get("a")) == (2, 2, 0, 1)
@@ -162,7 +164,8 @@ def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.Log
 
 
 def test_each_example_knows_the_storage() -> None:
-    """Each example on the page imports the module that registers the storage, so it can be copied by itself."""
+    """Each example in the guide to rate limits imports the module that registers the storage, so it can be copied by
+    itself."""
     page = (Path(__file__).parents[2] / "docs/guides/rate-limits.md").read_text()
     examples = [each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "replidict:" in each]
     assert len(examples) == 3 and all("import replidict.contrib.limits" in each for each in examples)

@@ -19,12 +19,13 @@ from tests.support.two_programs import node_and_token
 from tests.support.wire import SECRET
 
 PAGE = "x" * 1000
-both = pytest.mark.parametrize("cache_in", [django_cache, cachelib.ReplidictCache])
+each_cache = pytest.mark.parametrize("cache_in", [django_cache, cachelib.ReplidictCache])
 
 
 @pytest.mark.parametrize("cache_at", [lambda url: django.ReplidictCache(url, {}), cachelib.ReplidictCache])
 def test_old_entries_make_room(tmp_path, cache_at):
-    """Other caches keep theirs. An entry that is larger than the quota is dropped, and leaves no outdated value."""
+    """A cache with `max_bytes` evicts its oldest entries, and leaves other caches alone. An entry that is larger than
+    the quota is dropped, along with its key's old value."""
     url = f"replidict://{tmp_path}?share=false&timeout=60"
     pages = cache_at(f"{url}&prefix=pages/&max_bytes=4KiB")
     other = cache_at(url)
@@ -36,18 +37,19 @@ def test_old_entries_make_room(tmp_path, cache_at):
     assert [key for key in "abcd" if pages.get(key)] == ["c"] and other.get("a") == PAGE
 
 
-@both
+@each_cache
 def test_other_keys_under_the_prefix_are_kept(d, cache_in):
-    """They belong to the application."""
+    """A cache's quota evicts only the cache's entries, not the application's other keys under the same prefix."""
     d["shop/orders/1"] = "paid"
     for key in "abc":
         cache_in(d, prefix="shop/", max_bytes=4000).set(key, PAGE)
     assert "shop/orders/1" in d and d.quotas()[0].evicted == 1
 
 
-@both
+@each_cache
 def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
-    """One is as wide as release 0.6.0 set it, and one is larger than the dict."""
+    """A cache warns once of an existing quota that covers more than its entries, as release 0.6.0 set it, and once of a
+    quota that is larger than the dict."""
     d.set_quota("shop/", 4000, evict=True)
     d.set_quota("shop/plain/", "1TiB", evict=True)
     caplog.clear()
@@ -56,9 +58,10 @@ def test_harmful_quotas_that_exist_already_get_one_warning(d, caplog, cache_in):
     assert caplog.text.count("replidict quota remove shop/\n") == caplog.text.count("crowd out") == 1
 
 
-@both
+@each_cache
 def test_the_setting_replaces_an_earlier_quota(d, cache_in):
-    """But only once in each process, so an operator can change it meanwhile."""
+    """`max_bytes` replaces an existing quota, but only once in each process, so that an operator can change it
+    afterwards."""
     for expected in (5000, 9000):
         d.set_quota("pages/plain/", 9000, evict=False)
         cache_in(d, prefix="pages/", max_bytes=5000).set("a", 1)
@@ -67,17 +70,19 @@ def test_the_setting_replaces_an_earlier_quota(d, cache_in):
     assert d.quotas()[0].max_bytes == 9000
 
 
-@both
+@each_cache
 @pytest.mark.parametrize(("prefix", "size"), [(None, 1000), ("p/", "lots"), ("p/", 0), ("p/", True)])
 def test_bad_settings_are_refused(d, cache_in, prefix, size):
-    """Without a prefix, the quota would cover other caches."""
+    """`max_bytes` is refused if it is not a positive size, or if the cache has no prefix of its own, since the quota
+    would then cover other caches."""
     with pytest.raises((ValueError, ImproperlyConfigured), match=r"max_bytes.*such as"):
         cache_in(d, prefix=prefix, max_bytes=size)
 
 
-@both
+@each_cache
 def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
-    """The cache works meanwhile. Once that command has run, it evicts, and no longer warns."""
+    """A cache with a token can't set its quota, so it works without one, and logs the command that sets it. Once that
+    command has run, the cache evicts, and no longer warns."""
     with node_and_token(tmp_path) as (node, token):
         for kept in (3, 2):
             with ReplicatedDict.connect(node.status().address, token=token, timeout=60) as d:
@@ -88,9 +93,10 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
             out(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
 
 
-@both
+@each_cache
 def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
-    """The cache works without its quota."""
+    """At feature level 5, which has no quotas, a cache with `max_bytes` works without one, and logs once the command
+    that would set it."""
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
         cache = cache_in(d, prefix="pages/", max_bytes=1000)
         assert cache.add("a", PAGE) and cache.add("b", PAGE)
@@ -98,7 +104,8 @@ def test_at_level_5_one_warning_names_the_command(tmp_path, caplog, cache_in):
 
 
 def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
-    """Evicting a session logs its user out. A prefix that other caches share gets a warning, too."""
+    """A cache warns if its quota covers sessions, because evicting one logs its user out. It also logs a warning if
+    other caches may share its prefix, and says how to remove the quota."""
     with pytest.warns(UserWarning, match="logs their users out.*replidict quota remove cachelib/"):
         cachelib.ReplidictCache(d, max_bytes=5000).set("session:id", 1)
 
@@ -110,6 +117,8 @@ def test_sessions_under_the_quota_get_a_warning(d, monkeypatch, caplog):
     monkeypatch.setattr(django, "caches", Caches(default=django_cache(d, prefix="site/")))
     with pytest.warns(UserWarning, match="logs their users out"):
         django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
+
+    # With sessions in the database, there is no such warning.
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.db"
     django_cache(d, prefix="site/", max_bytes=5000).set("page", 1)
     for prefix in "cachelib/", "site/":

@@ -113,6 +113,8 @@ def test_only_its_holder_renews_or_deletes_the_leader_key(client):
 
 
 def test_a_hung_patroni_loses_its_keys_although_its_process_lives(cluster, client):
+    """The leader key and the member key expire after their ttl of 600 seconds unless Patroni renews them, even though
+    its process is alive. A leader can renew an expired key only if nobody else has taken it."""
     a = client("a")
     b = client("b")
     assert a.attempt_to_acquire_leader() and a.touch_member({})
@@ -130,7 +132,8 @@ def test_a_hung_patroni_loses_its_keys_although_its_process_lives(cluster, clien
 
 
 def test_writes_with_an_old_version_fail(client):
-    """Synchronous and quorum mode chain their writes, each with the version that the previous one returned."""
+    """A Patroni write with an outdated version fails. Synchronous and quorum mode rely on that: each write passes the
+    version that the previous one returned."""
     a = client("a")
     first = a.write_sync_state("a", None, 0)
     second = a.write_sync_state("a", ["b"], 0, first.version)
@@ -168,7 +171,8 @@ WRITES = {
 @pytest.mark.parametrize(("error", "applied"), [(OutcomeUnknown, True), (OutcomeUnknown, False), (NotCommitted, False)])
 @pytest.mark.parametrize("patronictl", [False, True])
 def test_only_calls_whose_errors_are_expected_raise(d, start, monkeypatch, caplog, error, applied, patronictl):
-    """An error from any other write would end Patroni's shutdown halfway. Those return False, as with etcd."""
+    """If a write fails, only acquiring and renewing the leader key raise `DCSError`, except in patronictl, where all
+    do. The others return False, as with etcd, because an error would end Patroni's shutdown halfway."""
     monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
     a = start("a", connect="127.0.0.1:7000", patronictl=patronictl)
     for name, write in WRITES.items():
@@ -193,7 +197,8 @@ def test_only_the_scope_is_copied_by_default(client, section, prefixes):
 
 
 def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
-    """Otherwise a primary would still be waiting for them when its leader key expires."""
+    """After a write has failed, the timeouts of the following ones add up to at most one `loop_wait`. Otherwise a
+    primary would still be waiting for them when its leader key expires."""
     monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
     a = start("a", **MEMBER, loop_wait=10, retry_timeout=10)
     timeouts = []
@@ -210,7 +215,8 @@ def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
 
 @pytest.mark.slow
 def test_patroni_notifies_systemd_without_its_library():
-    """The unit that Patroni ships has `Type=notify`."""
+    """Once this store is installed, Patroni can notify systemd without systemd's Python library. The unit that Patroni
+    ships has `Type=notify`."""
     program = "import patroni.daemon as p, replidict.contrib.patroni as r; r.install(); p.notify_systemd('READY=1')"
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"{folder}/notify")
@@ -235,6 +241,8 @@ def test_without_a_majority_calls_fail_after_the_current_retry_timeout(start):
 
 
 def test_only_changed_values_wake_patroni(cluster, client, monkeypatch):
+    """Patroni's loop is woken by a change that matters to it, but not by renewals or by members' progress. The leader
+    is not woken by its own position."""
     a = client("a")
     b = client("b")
     assert a.attempt_to_acquire_leader()
@@ -286,6 +294,7 @@ def test_citus_groups_and_scopes_are_separate(cluster, client):
 
 
 def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(start, tmp_path):
+    # Nothing listens at the address yet.
     [address] = free_addresses(1)
     a = start("a", connect=address, retry_timeout=0.2)
     with pytest.raises(DCSError, match=address):
@@ -313,6 +322,8 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
         a = start("a", **section)
         assert a.take_leader()
     [node] = [each for each in psutil.process_iter(["cmdline"]) if section["data_dir"] in (each.info["cmdline"] or ())]
+
+    # Crash the node process, and restart the member while its peer is down.
     node.kill()
     a.close()
 
@@ -334,6 +345,7 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
     [("secret", "discover"), ("secret_file", "peers"), ("tls", "peers"), ("tls", "discover")],
 )
 def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certificates, protection, founding):
+    # Write the credentials for each kind of protection.
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     tls = {name: str(getattr(certificates.good, name)) for name in ("cert", "key", "ca")}
     (tmp_path / "next").write_text("the next secret\n")

@@ -38,23 +38,24 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
     """The metrics of an embedded node have the names, types, labels and values of `GET /metrics`."""
     replidict_dict.update(a=1, b=2)
     with replidict_dict.lock("x", ttl=3600):  # a renewal would change the figures of the log
-        mine = collected(replidict_dict)
+        exported = collected(replidict_dict)
         of_aio: Any = replidict_dict.aio
-        assert collected(of_aio)["replidict_keys"] == mine["replidict_keys"]
+        assert collected(of_aio)["replidict_keys"] == exported["replidict_keys"]
         with TestClient(asgi(replidict_dict), base_url="http://localhost") as client:
             served = families(client.get("/metrics").text)
     of_http = {name for name in served if name.startswith(("replidict_http_", "process_"))}
     unsteady = "digest", "scrub", "room", "watchers", "_seconds"
-    changing = {name for name in mine if any(word in name for word in unsteady)}
-    assert set(mine) == set(served) - of_http
-    assert {name for name in mine if mine[name][:2] != served[name][:2]} == set()
-    assert {name for name in set(mine) - changing if mine[name] != served[name]} == set()
-    assert mine["replidict_keys"][2] == [({}, 2.0)] and mine["replidict_locks"][2] == [({}, 1.0)]
-    assert [labels["role"] for labels, value in mine["replidict_role"][2] if value] == ["leader"]
+    changing = {name for name in exported if any(word in name for word in unsteady)}
+    assert set(exported) == set(served) - of_http
+    assert {name for name in exported if exported[name][:2] != served[name][:2]} == set()
+    assert {name for name in set(exported) - changing if exported[name] != served[name]} == set()
+    assert exported["replidict_keys"][2] == [({}, 2.0)] and exported["replidict_locks"][2] == [({}, 1.0)]
+    assert [labels["role"] for labels, value in exported["replidict_role"][2] if value] == ["leader"]
 
 
 def test_each_queue_has_its_counts(replidict_dict: Dict) -> None:
-    """The prefix is a label, whatever it contains. A closed dict has no counts, but still has its other metrics."""
+    """The collector exports each queue's counts with the prefix as a label, whatever that contains. A closed dict has
+    no counts, but can still be collected."""
     prefix = 'a "queue"\n/'
     replidict_dict.queue(prefix).put("x", delay=3600)
     assert collected(replidict_dict)["replidict_jobs"][2] == [
@@ -88,7 +89,8 @@ def test_a_closed_dict_is_reported_as_stopped(replidict_dict: Dict) -> None:
 
 
 def test_only_the_largest_queues_have_a_label(replidict_dict: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The others are added up. A token's holder gets the largest and the sum of the queues that it may read."""
+    """Only the largest queues get their own label in the metrics, and the others are summed up as "(other)". For a
+    token, only the queues that it may read count."""
     monkeypatch.setattr("replidict.contrib.prometheus.MAX_QUEUES", 2)
     for prefix, jobs in {"a/1/": 1, "a/2/": 2, "a/3/": 3, "b/": 4}.items():
         for _ in range(jobs):
@@ -104,7 +106,8 @@ def test_only_the_largest_queues_have_a_label(replidict_dict: Dict, monkeypatch:
 
 
 def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
-    """A quota that is about to refuse writes goes before a cache that is full. The totals cover all quotas."""
+    """Only the fullest quotas get their own labels in the metrics, and one that refuses writes comes before one that
+    evicts. The totals cover all quotas."""
     monkeypatch.setattr("replidict.contrib.prometheus.MAX_QUOTAS", 2)
     for prefix, size, count in (("a/", 720, 3), ("b/", 700, 2), ('"strict"\n', 600, 1)):
         d.set_quota(prefix, 1000, evict=count > 1)
@@ -120,7 +123,8 @@ def test_only_the_fullest_quotas_have_labels(d, monkeypatch):
 
 
 def test_no_counter_drops_when_a_quota_is_removed(d):
-    """Prometheus would take that for a restart, and count all earlier evictions again."""
+    """Removing a quota makes no counter smaller. Prometheus would take that for a restart, and count all earlier
+    evictions again."""
 
     def counters():
         families = [each for each in Collector(d).collect() if each.type == "counter"]
@@ -137,7 +141,8 @@ def test_no_counter_drops_when_a_quota_is_removed(d):
 
 @pytest.mark.parametrize("share", [False, True])
 def test_the_leader_exports_its_round_trips(tmp_path, share):
-    """There is one for each other member. Followers export none, but `members` has them everywhere."""
+    """The leader exports a round-trip time for each other member, and followers export none. `members()` has those
+    times on every node."""
 
     def exported(node):
         samples = [sample for family in Collector(node).collect() for sample in family.samples]

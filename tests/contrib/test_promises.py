@@ -48,7 +48,7 @@ def replidict_dict(tmp_path, request):
         yield d
 
 
-def result(found):
+def run_if_coroutine(found):
     return asyncio.run(found) if inspect.iscoroutine(found) else found
 
 
@@ -95,7 +95,7 @@ def write_everywhere(d):
     for cache in (django_cache(d), ReplidictCache(d), key_value_cache(d)):
         cache.set("new", 1, 600)
     for limiter in limiters(d, timeout=30).values():
-        assert result(limiter.hit(ONCE))
+        assert run_if_coroutine(limiter.hit(ONCE))
     scheduler_on(d).add_job("os:getpid", "interval", hours=1, id="new")
 
 
@@ -116,9 +116,11 @@ def reads_of(d, **arguments):
         "key_value collections": lambda: asyncio.run(store().collections()),
     }
     for name, limiter in limiters(d, timeout=30, **arguments).items():
-        reads[f"{name} test"] = lambda limiter=limiter: not result(limiter.test(ONCE))
+        reads[f"{name} test"] = lambda limiter=limiter: not run_if_coroutine(limiter.test(ONCE))
         if "Fixed" in name:
-            reads[f"{name} expiry"] = lambda of=limiter.storage: result(of.get_expiry(ONCE.key_for())) > time.time() + 9
+            reads[f"{name} expiry"] = lambda of=limiter.storage: (
+                run_if_coroutine(of.get_expiry(ONCE.key_for())) > time.time() + 9
+            )
     return reads
 
 
@@ -161,7 +163,8 @@ def uncopied():
 
 
 def test_each_read_is_one_request(uncopied, monkeypatch):
-    """The answer includes the deadlines."""
+    """With `copy=False`, each read of an adapter sends exactly one linearizable request, however many keys and
+    deadlines it needs."""
     _, d = uncopied
     write_everywhere(d)
     asked = []
@@ -180,15 +183,15 @@ def test_each_read_is_one_request(uncopied, monkeypatch):
 
 
 def test_an_outage_delays_a_request_only_for_the_timeout_of_the_limits(uncopied):
-    """The dict's own timeout is a minute."""
+    """During an outage, a rate limiter fails after its own short timeout, not after the dict's timeout of a minute."""
     node, d = uncopied
     node.close()
     started = time.monotonic()
     for name, limiter in limiters(d, timeout=0.05).items():
         with pytest.raises(NotCommitted if "Fixed" in name else (NotCommitted, ReadTimeout)):
-            result(limiter.hit(ONCE))
+            run_if_coroutine(limiter.hit(ONCE))
         with pytest.raises(ReadTimeout):
-            result(limiter.test(ONCE))
+            run_if_coroutine(limiter.test(ONCE))
     assert time.monotonic() - started < 30
 
 
@@ -217,7 +220,8 @@ def test_caches_take_keys_of_any_length(cache_in, narrow):
 
 
 def test_a_key_that_fits_is_stored_as_it_is(narrow):
-    """Only keys that earlier releases refused are replaced, so everything that they stored is found."""
+    """A cache key that just fits the dict's limit is stored unchanged, so that entries of earlier releases are still
+    found."""
     key = "x" * (300 - 3 - len("cachelib/plain/"))
     narrow[f"cachelib/plain/{key}"] = 1
     assert ReplidictCache(narrow).get(key) == 1
@@ -227,9 +231,9 @@ def test_limits_take_names_of_any_length(narrow):
     """A very long name is limited like any other, in each kind of window."""
     for limiter in limiters(narrow, timeout=30).values():
         for name in LONG[::2]:
-            assert [result(limiter.hit(ONCE, name)) for _ in range(2)] == [True, False]
-            assert not result(limiter.test(ONCE, name))
-            result(limiter.clear(ONCE, name))
+            assert [run_if_coroutine(limiter.hit(ONCE, name)) for _ in range(2)] == [True, False]
+            assert not run_if_coroutine(limiter.test(ONCE, name))
+            run_if_coroutine(limiter.clear(ONCE, name))
     assert list(narrow) == []
 
 
@@ -257,7 +261,8 @@ def test_collections_and_jobs_take_names_of_any_length(narrow):
     ],
 )
 def test_caches_take_every_timeout(cache_in, over, lasting, replidict_dict):
-    """A timeout that is over removes the old value and stores nothing. No timeout is too long."""
+    """A cache accepts every timeout that its library allows. One that has already expired removes the old value and
+    stores nothing, and none is too long."""
     cache = cache_in(replidict_dict)
     for timeout in over:
         cache.set("key", "old")
@@ -333,8 +338,8 @@ def test_counters_start_again_after_downtime(replidict_dict, downtime):
     for _ in range(2):
         assert [cache.inc("visits") for _ in range(2)] == [1, 2]
         for storage in storages:
-            assert result(storage.get("alice")) == 0
-            assert [result(storage.incr("alice", 600)) for _ in range(2)] == [1, 2]
+            assert run_if_coroutine(storage.get("alice")) == 0
+            assert [run_if_coroutine(storage.incr("alice", 600)) for _ in range(2)] == [1, 2]
         downtime(3600)
 
 
@@ -351,7 +356,8 @@ def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, mon
 
 
 def test_key_value_lists_no_overdue_entry(replidict_dict, downtime):
-    """Listings and `ttl` go by the wall clock, too, and never show the deadlines."""
+    """py-key-value's listings and `ttl` use the wall clock, so an entry that expired during downtime is not listed. The
+    keys that hold deadlines never appear."""
     store = ReplidictStore(replidict_dict, prefix="")
     asyncio.run(store.put("over", {}, collection="a", ttl=600))
     asyncio.run(store.put("lasting", {}, collection="b", ttl=7200))
@@ -369,8 +375,8 @@ def test_key_value_lists_no_overdue_entry(replidict_dict, downtime):
     ],
 )
 def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dict, downtime):
-    """0.3.0 reads and writes only an entry's own key. Each release reads what the other stored, and a deadline does not
-    cut short an entry that 0.3.0 has renewed."""
+    """Release 0.3.0 reads and writes only an entry's own key, as this test does directly. Each release reads what the
+    other stored, and an old deadline doesn't cut short an entry that 0.3.0 has renewed."""
     cache = cache_in(replidict_dict)
     replidict_dict.set(key, stored("old"), ttl=600)
     assert cache.get("session") == "old"
@@ -387,7 +393,8 @@ def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dic
 
 
 def test_an_entry_is_one_key_and_one_write(d, downtime, monkeypatch):
-    """That holds for `set`, `touch` and `add`, even if `add` replaces an overdue entry."""
+    """Each `set`, `touch` and `add` of a cache entry is a single write to a single key, even if `add` replaces an
+    overdue entry."""
     cache = django_cache(d)
     writes = []
     monkeypatch.setattr(copy_of(d).proposals, "intercept", writes.append)
@@ -400,7 +407,8 @@ def test_an_entry_is_one_key_and_one_write(d, downtime, monkeypatch):
 
 @pytest.mark.parametrize("copy", [False, True])
 def test_a_token_needs_only_the_adapter_s_prefix(tmp_path, copy, downtime):
-    """Only an entry that may have a second key needs more. A token's copy gets changed deadlines."""
+    """A token needs only each adapter's own prefix, with or without a copy. Only an entry in the older format, whose
+    deadline may be in a second key, needs more."""
     own = ["django.cache/", "cachelib/", "key_value/", "apscheduler/", "ReplidictStorage/", "AsyncReplidictStorage/"]
     with ReplicatedDict(tmp_path, address=free_addresses(1)[0], secret=SECRET, timeout=60) as node:
         token = node.create_token("app", write=own)
@@ -420,7 +428,8 @@ def test_a_token_needs_only_the_adapter_s_prefix(tmp_path, copy, downtime):
 
 
 def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
-    """After the upgrade, their second keys apply until a write gives them a deadline of their own."""
+    """At feature level 5, an entry's deadline is in a second key. After the upgrade, that deadline still applies until
+    a write gives the entry its own."""
     names = ["read", "added", "touched late", "touched", "rewritten"]
     with ReplicatedDict(tmp_path, options=Options(max_feature_level=5), timeout=60) as d:
         django_cache(d).set_many(dict.fromkeys(names, 1), 600)
@@ -439,7 +448,7 @@ def test_entries_of_level_5_end_when_they_should(tmp_path, downtime):
 
 
 def test_a_deadline_survives_export_and_import(uncopied, downtime):
-    """A later import doesn't prolong an entry."""
+    """A cache entry keeps its deadline through `export` and `import`, so importing it later doesn't prolong it."""
     node, d = uncopied
     cache = django_cache(d)
     cache.set("k", 1, 600)
@@ -453,7 +462,7 @@ def test_a_deadline_survives_export_and_import(uncopied, downtime):
 
 
 def test_a_deadline_survives_revert(d, tmp_path, downtime):
-    """It also comes back if nothing else about the entry has changed."""
+    """`revert` restores a cache entry's deadline, even if nothing else about the entry has changed."""
     cache = django_cache(d)
     cache.set_many({"deleted": 1, "undated": 1}, 600)
     past = Archive(tmp_path / "d").at()

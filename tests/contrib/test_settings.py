@@ -41,14 +41,14 @@ MAKERS = [
 
 
 def test_a_url_is_converted():
-    """The path is decoded, and each setting gets its type."""
+    """`parse_url` decodes the path, and converts each setting to its type."""
     found = parse_url("replidict:///a%20b?peers=&zone=&pickle=false&timeout=1.5&copy=a/,b/&secret_file=x&secret_file=y")
     expected = {"peers": [], "pickle": False, "timeout": 1.5, "copy": ["a/", "b/"], "secret_file": ["x", "y"]}
     assert found == {"path": "/a b", **expected}
 
 
 def test_a_url_takes_every_option():
-    """Sizes and durations may have units. Patroni has its own way from a URL to the dict."""
+    """Every field of `Options` can be given in a URL, also to Patroni. Sizes and durations may have units."""
     wanted = Options(lease_reads=True, switch_interval=None, max_value_bytes=16 << 20, archive_retain=5400)
     query = urlencode(asdict(wanted) | {"max_value_bytes": "16MiB", "archive_retain": "1h30m"})
     url = f"replidict://?connect=127.0.0.1:1&{query}"
@@ -115,7 +115,8 @@ def coordinator(url, **options):
     ],
 )
 def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
-    """Released programs may rely on how these settings are read, so they only get a warning."""
+    """A setting that is given twice, ignored or read in a surprising way causes a warning. It is not an error, because
+    released programs may rely on how it is read."""
     with pytest.warns(UserWarning, match=warning):
         make(f"replidict://{tmp_path}?share=false")
 
@@ -141,33 +142,36 @@ def test_no_setting_is_dropped_in_silence(make, warning, tmp_path):
     ],
 )
 def test_a_slip_in_a_url_keeps_its_reading_and_warns(rest, read_as, why):
-    """Released programs may rely on that reading. The warning shows no secret."""
+    """A URL with a likely mistake is read as in earlier releases, on which programs may rely, but causes one warning.
+    The warning shows no secret."""
     with pytest.warns(UserWarning, match=why) as caught:
         assert parse_url("replidict:///d" + rest.replace("HIDDEN", HIDDEN)) == {"path": "/d"} | read_as
     assert len(caught) == 1 and HIDDEN not in str(caught[0].message)
 
 
 def test_a_correct_url_is_read_in_full_without_a_warning():
-    """Some settings may be repeated, and an archive has a URL of its own."""
+    """A correct URL causes no warning, even with escaped characters, settings that may be repeated, and an archive URL
+    that has its own query."""
     found = parse_url("replidict:///c%23+?secret=a%2Bb%23&copy=a/&copy=b/&ttl=1&ttl=1&archive=s3://b/d?timeout=5")
     assert found == {"path": "/c#+", "secret": "a+b#", "copy": ["a/", "b/"], "ttl": 1, "archive": "s3://b/d?timeout=5"}
 
 
 @pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictStore, ReplidictJobStore, ReplidictStorage])
 def test_the_settings_of_each_adapter_are_known(adapter):
-    """Otherwise, a command would warn of that adapter's URL."""
+    """`NAMES` includes every adapter's settings. Otherwise, a command would warn of a valid URL of that adapter."""
     assert signature(adapter).parameters.keys() - NAMES <= {"d", "uri", "wrap_exceptions", "arguments"}
 
 
 def test_connect_refuses_a_url_without_repeating_it():
-    """Only adapters and commands take one."""
+    """`ReplicatedDict.connect` refuses a URL, which only adapters and commands take, and the error doesn't show its
+    token."""
     with pytest.raises(ValueError, match="it is a URL") as caught:
         ReplicatedDict.connect(f"replidict://?connect=127.0.0.1:1&token={HIDDEN}")
     assert HIDDEN not in str(caught.value)
 
 
 def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
-    """Only adapters take a URL, so the constructor says that it would create a folder."""
+    """`ReplicatedDict` takes no URL, so it warns that it would use one as the name of a directory."""
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UserWarning, match="a URL is treated as the name of a directory"):
         ReplicatedDict("replidict:///data")
@@ -182,7 +186,8 @@ def test_the_dict_itself_warns_of_a_url(tmp_path, monkeypatch):
     ],
 )
 def test_a_warning_does_not_print_a_line_with_credentials(tmp_path, monkeypatch, line):
-    """Python prints the line that a warning points at. The text names that line instead."""
+    """Python prints the line that a warning points at, which may contain a secret. So these warnings point elsewhere,
+    and only name the program's file and line number."""
     monkeypatch.chdir(tmp_path)
     program = tmp_path / "program.py"
     program.write_text(line.replace("HIDDEN", HIDDEN))
@@ -192,7 +197,8 @@ def test_a_warning_does_not_print_a_line_with_credentials(tmp_path, monkeypatch,
 
 
 def test_a_url_and_a_directory_name_the_same_dict(tmp_path):
-    """A URL may also have the adapter's own settings."""
+    """Adapters that are given a URL with their own settings use the same dict as one that is given the plain
+    directory."""
     url = f"replidict://{tmp_path}?share=false&pickle=true&prefix="
     django.ReplidictCache(url + "a/", {}).set("key", print, None)
     ReplidictCache(url + "b/&default_timeout=0").set("key", print)
@@ -200,24 +206,25 @@ def test_a_url_and_a_directory_name_the_same_dict(tmp_path):
 
 
 def test_adapters_with_one_file_share_a_dict_and_keep_their_timeouts(tmp_path):
-    """The file is read on first use, so an application's settings can be loaded without it."""
+    """Adapters with the same credentials file share one copy of the dict, and each keeps its own timeout. The file is
+    read on first use, so an application's settings can be loaded without it."""
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,):
         for name, text in {"secret": SECRET, "token": node.create_token("all", write="")}.items():
             url = f"replidict://?connect={node.status().address}&{name}_file={tmp_path / name}&timeout="
             storage = ReplidictStorage(url + "50")
-            one = ReplidictCache(url + "50")
-            other = ReplidictCache(url + "40")
+            cache = ReplidictCache(url + "50")
+            other_cache = ReplidictCache(url + "40")
             with pytest.raises(SecurityError, match=f"`{name}_file`: can't read {tmp_path}"):
-                one.get("key")
+                cache.get("key")
             (tmp_path / name).write_text(text + "\n")
-            assert storage.incr(name, 60) == one.inc(name) == other.get(name) == 1
-            cores = [each._opener()._core for each in (one, other, storage)]
+            assert storage.incr(name, 60) == cache.inc(name) == other_cache.get(name) == 1
+            cores = [each._opener()._core for each in (cache, other_cache, storage)]
             assert [core.timeout for core in cores[:2]] == [50, 40] and len({core.copy for core in cores}) == 1
         close_all()
 
 
 @pytest.mark.parametrize("setting", ["archive_retain=7", "timeout=5000", "max_bytes=512", "history_bytes=64"])
 def test_a_number_that_seems_to_lack_its_unit_is_warned_of(setting):
-    """The command's flags have the same check."""
+    """In a URL, a number without a unit that is implausible as seconds or bytes causes a warning."""
     with pytest.warns(UserWarning, match=f"{setting} is read as"):
         parse_url(f"replidict:///shop?{setting}")

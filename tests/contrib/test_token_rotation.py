@@ -95,7 +95,8 @@ class Site:
 
 
 def test_a_token_is_widened_and_replaced_without_a_failed_request(tmp_path):
-    """A new file and a reload give the workers the new token. Workers still start after the master's was revoked."""
+    """While a site serves requests, its token gets more rights, and is then replaced by a new file and a reload. No
+    request fails, and new workers still start after the master's token was revoked."""
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,), ExitStack() as stack:
         node.update({"flags/old": 1, "flags/added": 1, "flags/new": 1})
         (tmp_path / "token").write_text(node.create_token("old", read="flags/old", write=WRITES))

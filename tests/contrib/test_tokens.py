@@ -152,7 +152,8 @@ ADAPTERS = {
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ADAPTERS)
 def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, caplog, tmp_path):
-    """Each adapter takes the URL. Nothing is refused to it, even with keys of any length."""
+    """Each adapter works with a token that has only the prefixes listed in the guide, even with keys of any length. The
+    token doesn't appear in the log."""
     section = PAGE.read_text().partition("## Give an adapter a token")[2].partition("\n## ")[0]
     rows = dict(re.findall(r"^\| (.+?) \| (`.*) \|$", section, re.MULTILINE))
     assert rows.keys() == ADAPTERS.keys()
@@ -162,7 +163,8 @@ def test_an_adapter_needs_only_the_prefixes_that_its_page_lists(node, name, capl
 
 
 def test_adapters_with_different_tokens_share_nothing(node):
-    """Each has its own dict, and so its own rights. Revoking one token doesn't affect the other."""
+    """Caches with different tokens use separate dicts, each with its own rights. Revoking one token doesn't affect the
+    other."""
     address = node.status().address
     tokens = {name: node.create_token(name, write=[f"{name}/", f"replidict.expires/{name}/"]) for name in "ab"}
     a, b, wrong = (ReplidictCache(connect=address, token=tokens[x], prefix=f"{y}/") for x, y in ("aa", "bb", "ba"))
@@ -177,7 +179,8 @@ def test_adapters_with_different_tokens_share_nothing(node):
 
 
 def test_a_token_in_the_wrong_place(tmp_path):
-    """It is refused where it would restrict nothing, and the error doesn't show it."""
+    """An adapter refuses a token together with a directory, where it would restrict nothing, or as a URL's user name.
+    The error doesn't show the token."""
     for make in (ReplidictCache, ReplidictJobStore):
         with pytest.raises(TypeError, match="token= goes with connect=: a process"):
             make(path=tmp_path, token="rdt_secret")
@@ -189,28 +192,30 @@ def test_a_token_in_the_wrong_place(tmp_path):
 
 
 def test_clear_needs_the_right_to_do_it(node, tmp_path):
-    """A token that can't see the entries gets an error. One for a single alias still clears that alias."""
+    """Clearing an adapter raises `AccessDenied` unless the token may write all of its entries. A token for a single
+    Django alias can clear that alias."""
     own = "django.cache/mine:"
     node.update({own + "1:key": 1, "django.cache/other:1:key": 1})
     token = node.create_token("app", read=["django.cache/other:"], write=[own, "replidict.expires/" + own])
     url = url_with(node, tmp_path, token)
-    mine = django.ReplidictCache(url, {"KEY_PREFIX": "mine"})
+    own_cache = django.ReplidictCache(url, {"KEY_PREFIX": "mine"})
     for clear in (
         django.ReplidictCache(url, {}).clear,
         ReplidictCache(url).clear,
         ReplidictStorage(url).reset,
-        ReplidictJobStore(mine._dict).remove_all_jobs,
+        ReplidictJobStore(own_cache._dict).remove_all_jobs,
         lambda: asyncio.run(AsyncReplidictStorage(url).reset()),
         lambda: asyncio.run(ReplidictStore(url).destroy()),
     ):
         with pytest.raises(AccessDenied, match="may not write all keys that begin with"):
             clear()
-    mine.clear()
+    own_cache.clear()
     assert list(node) == ["django.cache/other:1:key"]
 
 
 def test_no_session_id_is_shown(node, tmp_path, caplog):
-    """Neither an error, nor its causes, nor the node's log has a part of the id. The error names the prefixes."""
+    """A cache key may be a session id, so no error, cause or log line about a refused call contains it. The error names
+    the prefixes that the token needs instead."""
     session = "qz" * 16
     url = url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
     for_django = django.ReplidictCache(url, {})
@@ -237,7 +242,8 @@ def test_no_session_id_is_shown(node, tmp_path, caplog):
 
 @pytest.mark.parametrize(("level", "granted"), [(5, "other/"), (5, "a/"), (6, "a/")])
 def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path, level, granted):
-    """That is at level 5, and for an entry that was stored then."""
+    """At feature level 5, and for an entry stored at that level, the deadline is in a second key. `AccessDenied` then
+    names that key's prefix, too."""
     with cluster(tmp_path, 1, secret=SECRET, options=replace(QUICK, max_feature_level=level), timeout=60) as (node,):
         assert ReplidictCache(node, prefix="a/").set("old", 1, 0) and node.expire(next(iter(node)), 600)
         cache = ReplidictCache(url_with(node, tmp_path, node.create_token("app", write=[granted])), prefix="a/")
@@ -247,7 +253,8 @@ def test_a_refusal_names_the_second_keys_if_they_are_needed(tmp_path, level, gra
 
 
 def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
-    """No call of a cache, a store or a rate limit fails or counts twice. Beat also waits for a file that is late."""
+    """When their token is replaced and revoked, a cache and a rate limiter read the new one, and no call fails or
+    counts twice. Beat also recovers if the new token file only appears later."""
     url = url_with(node, tmp_path, node.create_token("0", write=""))
     by_function = {"connect": node.status().address, "token": lambda: (tmp_path / "token").read_text()}
     cache = ReplidictCache(**by_function)
@@ -265,7 +272,8 @@ def test_adapters_read_their_token_again_when_it_is_revoked(node, tmp_path):
 
 
 def test_adapters_with_a_dict_of_their_own_read_their_token_again(node, tmp_path):
-    """APScheduler, tooz and Patroni get back what has ended with the old token."""
+    """When their token is replaced and revoked, APScheduler, tooz and Patroni reconnect with the new one, and get back
+    their leadership and memberships."""
     url = url_with(node, tmp_path, node.create_token("old", write=""))
     scheduler = BackgroundScheduler(timezone="UTC", jobstores={"default": ReplidictJobStore(url + "&leader=jobs")})
     coordinator = coordination.get_coordinator(url, b"me")
@@ -289,7 +297,7 @@ def test_adapters_with_a_dict_of_their_own_read_their_token_again(node, tmp_path
 
 
 def test_an_adapter_goes_on_when_its_token_is_narrowed(node):
-    """It connects again with the same text, and no call fails or counts twice."""
+    """If a token loses some rights, a cache reconnects with the same token, and no call fails or counts twice."""
     cache = ReplidictCache(connect=node.status().address, token=node.create_token("app", write=""), timeout=60)
     assert cache.inc("n") == 1
     node.update_token("app", write=["cachelib/", "replidict.expires/cachelib/"])
@@ -297,17 +305,17 @@ def test_an_adapter_goes_on_when_its_token_is_narrowed(node):
 
 
 def test_a_call_that_meets_the_revocation_runs_again(node, tmp_path):
-    """The token ends after the call has chosen its connection."""
+    """If the token is revoked in the middle of a cache call, the call is repeated with the new token."""
     cache = django.ReplidictCache(url_with(node, tmp_path, node.create_token("old", write="")), {})
     cache.set("key", 1)
     url_with(node, tmp_path, node.create_token("new", write=""))
-    cache.validate_key = lambda key: node.revoke_token("old")
+    cache.validate_key = lambda key: node.revoke_token("old")  # revokes the token during the call
     cache.delete_many(iter(["key"]))
     assert not node
 
 
 def test_an_adapter_without_rights_does_not_stop_the_others(node, tmp_path):
-    """They share a dict, which can't copy the prefix that the token lacks."""
+    """If two caches share a dict and the token lacks the prefix of one, only that cache fails."""
     url = url_with(node, tmp_path, node.create_token("app", write=["a/", "replidict.expires/a/"]))
     allowed, denied = (ReplidictCache(url, prefix=prefix, linearizable=False) for prefix in ("a/", "b/"))
     assert allowed.set("key", 1)
@@ -317,18 +325,21 @@ def test_an_adapter_without_rights_does_not_stop_the_others(node, tmp_path):
 
 
 def test_a_call_runs_again_if_another_has_reconnected_first(node, tmp_path):
-    """The other call, as of another thread, closes the dict that this one has already chosen."""
+    """If another call reconnects with a new token and closes the dict that a running call has chosen, the running call
+    is repeated."""
     url = url_with(node, tmp_path, node.create_token("old", write=""))
     cache = ReplidictCache(url)
     other = ReplidictCache(url)
     cache.set("key", 1)
     url_with(node, tmp_path, node.create_token("new", write=""))
+
+    # During the next `set`, revoke the token and let the other cache reconnect.
     cache._stored = lambda value: (node.revoke_token("old"), other.get("key"), value)[-1]
     assert cache.set("key", 2) and other.get("key") == 2
 
 
 def test_tooz_locks_need_no_rights_to_groups(node, tmp_path):
-    """Such a token worked with release 0.5.0."""
+    """A token for `tooz/locks/` alone is enough for tooz's locks, as it was with release 0.5.0."""
     coordinator = coordination.get_coordinator(
         url_with(node, tmp_path, node.create_token("a", write="tooz/locks/")), b"me"
     )

@@ -89,11 +89,11 @@ def test_a_process_that_dies_leaves(here: CoordinationDriver, tmp_path: Path) ->
     other.communicate()
     assert lock.acquire(blocking=30) and lock.is_still_owner()  # type: ignore[arg-type]
 
-    def told() -> bool:
+    def has_both_events() -> bool:
         here.run_watchers()
         return {type(event) for event in events} == {coordination.MemberLeftGroup, coordination.LeaderElected}
 
-    wait_until(told, "that member has left, and this one leads")
+    wait_until(has_both_events, "that member has left, and this one leads")
     assert here.get_leader(b"group").get() == b"here" and here.get_members(b"group").get() == set()
 
 
@@ -149,7 +149,7 @@ def test_a_member_that_could_not_leave_is_still_one(here: Any) -> None:
 
 
 def test_no_heartbeat_restores_a_member_that_leaves(here: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a member leaves a group while a heartbeat rejoins it, it has left."""
+    """If a member leaves a group while a heartbeat is rejoining that group, the member ends up outside it."""
     here.join_group_create(b"group")
     here._lease.revoke()
     leaving = threading.Thread(target=here.leave_group, args=(b"group",))
@@ -198,7 +198,7 @@ def test_names_are_any_bytes(start: Start) -> None:
 
 
 def test_locks_take_every_name_and_timeout(here):
-    """Locks and elections may have very long names, and a timeout may be over already, or infinite."""
+    """Locks and elections may have very long names, and a lock's timeout may be negative or infinite."""
     name = b"\xff" * 70_000
     elected = []
     assert here.get_lock(name).acquire(timeout=float("inf")) and here.get_lock(name + b"!").acquire(timeout=30)

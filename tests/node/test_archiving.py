@@ -1,4 +1,4 @@
-"""`archive=` with real nodes: who uploads and when, what a failing archive costs, and founding over an archive."""
+"""`archive=` with real nodes: who uploads and when, what a failing archive costs, and starting over an old archive."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def archive(tmp_path):
 
 @pytest.fixture
 def weather(monkeypatch):
-    """What happens to the requests of all nodes. Hanging ones are released at the end."""
+    """Controls how the archive answers all nodes: with an `error`, as `is_full`, or not at all while `answers` is
+    cleared. Hanging requests are released at the end."""
     weather = Weather()
     monkeypatch.setattr(node_runner, "place_at", lambda location: FragileFolder(Path(location), weather))
     monkeypatch.setattr(archiving, "RETRY_AFTER", 0.05)
@@ -65,7 +66,7 @@ def weathers(monkeypatch):
     return weathers
 
 
-def uploaded(*nodes):
+def wait_until_uploaded(*nodes):
     """Wait until these nodes have all writes, and know that the archive has them."""
     for node in nodes:
         node.barrier(timeout=60)
@@ -80,7 +81,7 @@ def has_every_revision(archive, last):
         return False
 
 
-def count(d, times):
+def increment_n(d, times):
     for _ in range(times):
         d.increment("n", timeout=60)
 
@@ -91,23 +92,24 @@ def test_without_an_archive_there_is_no_lag(d):
 
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_uploads_the_last_writes(tmp_path, monkeypatch, share):
-    """The lag shows a write that is not uploaded yet. A relative path also works for the node process."""
+    """`archive_lag` shows writes that are not uploaded yet, and closing the dict uploads them. A relative archive path
+    also works with `share=True`."""
     monkeypatch.chdir(tmp_path)
     with ReplicatedDict("node", archive="archive", share=share, options=RARELY) as d:
         wait_until(lambda: files_in(Path("archive")), "the first upload has begun")
-        count(d, 3)
+        increment_n(d, 3)
         assert d.status().archive_lag > 0
     assert has_every_revision("archive", 3)
 
 
 @pytest.mark.parametrize("snapshot_retain", [0, 3])
 def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
-    """Renewing a lease is not worth an upload, but a change without a revision is."""
+    """Lease traffic alone causes no upload to the archive. Setting a key's ttl does, although it uses no revision."""
     with ReplicatedDict(
         tmp_path / "node", archive=archive, options=replace(OFTEN, snapshot_retain=snapshot_retain)
     ) as d:
-        count(d, 1)
-        uploaded(d)
+        increment_n(d, 1)
+        wait_until_uploaded(d)
         files = files_in(archive)
         index = d.status().applied_index
         while d.status().applied_index < index + 6:
@@ -115,23 +117,26 @@ def test_an_idle_dict_uploads_nothing(tmp_path, archive, snapshot_retain):
                 time.sleep(0.4)
         assert (files_in(archive), d.status().archive_lag) == (files, 0)
         d.expire("n", 1000)
-        uploaded(d)
+        wait_until_uploaded(d)
         assert files_in(archive) != files
+
+    # No snapshot was uploaded either.
     assert not [name for name in files_in(archive) if name.endswith(".db")]
 
 
 @pytest.mark.parametrize("fault", ["full", "hanging"])
 def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatch, caplog, fault):
-    """It is logged, the lag grows on every member, and the upload catches up without a gap."""
+    """While the archive is full or hangs, writes succeed, the fault is logged, and `archive_lag` grows on every member.
+    Afterwards the upload catches up without a gap, and there was no election."""
     monkeypatch.setattr(archiving, "LATE_AFTER", 10**6)  # a warning about a slow start would hold back the next one
     with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
-        uploaded(*nodes)
+        wait_until_uploaded(*nodes)
         term = nodes[0].status().term
         if fault == "full":
             weather.error = OSError(errno.ENOSPC, "No space left")
         else:
             weather.answers.clear()
-        count(nodes[0], 20)
+        increment_n(nodes[0], 20)
         monkeypatch.setattr(archiving, "LATE_AFTER", 0.1)
         wait_until(lambda: all(node.status().archive_lag > 0.3 for node in nodes), "the lag has grown")
         wait_until(lambda: ("No space left" if fault == "full" else "slow or hangs") in caplog.text, "it is logged")
@@ -141,7 +146,7 @@ def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatc
         assert " s behind" in out(nodes[2], "status")
         weather.error = None
         weather.answers.set()
-        uploaded(*nodes)
+        wait_until_uploaded(*nodes)
         assert has_every_revision(archive, 20) and nodes[0].status().term == term
 
 
@@ -165,10 +170,11 @@ def requests_lost(weather):
 
 def test_a_request_that_hangs_forever_is_given_up(tmp_path, archive, weather, monkeypatch, caplog):
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d, requests_lost(weather) as recover:
-        count(d, 3)
+        increment_n(d, 3)
         recover()
+        # As if the request had hung for 1000 seconds.
         monkeypatch.setattr(upload, "clock", lambda: clock() + 1000)
-        uploaded(d)
+        wait_until_uploaded(d)
     assert has_every_revision(archive, 3) and "got no answer" in caplog.text
 
 
@@ -176,19 +182,22 @@ def test_a_follower_uploads_if_the_leader_hangs(tmp_path, archive, weathers, mon
     monkeypatch.setattr(upload, "REQUEST_TIMEOUT", 0.1)
     monkeypatch.setattr(archiving, "GIVE_UP_AFTER", 10**6)
     with cluster(tmp_path, archive=archive, options=Options(archive_interval=0.05)) as nodes:
-        uploaded(*nodes)
+        wait_until_uploaded(*nodes)
         with requests_lost(weathers[nodes.index(leader_of(nodes))]):
-            count(nodes[0], 3)
-            uploaded(*nodes)
+            increment_n(nodes[0], 3)
+            wait_until_uploaded(*nodes)
             assert has_every_revision(archive, 3)
 
 
 def test_an_archive_is_pruned_although_every_upload_fails(tmp_path, archive, weather):
-    """It may be full because of what a killed node has left."""
+    """A node deletes abandoned partial files from the archive even while every upload fails. The archive may be full
+    because of those files."""
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
-        count(d, 1)
+        increment_n(d, 1)
+
+    # This write is not uploaded, so the next run has something to upload.
     with ReplicatedDict(tmp_path / "node") as d:
-        count(d, 1)
+        increment_n(d, 1)
     [part] = archive.iterdir()
     weather.is_full = True
     (part / "abandoned.part").touch()
@@ -197,26 +206,28 @@ def test_an_archive_is_pruned_although_every_upload_fails(tmp_path, archive, wea
 
 
 def test_closing_gives_up_on_a_hanging_archive(tmp_path, archive, weather, monkeypatch, caplog):
-    """The directory is free afterwards, and the next run uploads what was missing."""
+    """`close` stops waiting for an archive that hangs, and logs that. The directory can be reopened, and the next run
+    uploads what was missing."""
     monkeypatch.setattr(archiving, "FINISH_WITHIN", 0.1)
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
         weather.answers.clear()
-        count(d, 3)
+        increment_n(d, 3)
     assert "is closed, although the archive" in caplog.text
     with ReplicatedDict(tmp_path / "node", archive=archive, options=OFTEN) as d:
         weather.answers.set()
-        uploaded(d)
+        wait_until_uploaded(d)
     assert has_every_revision(archive, 3)
 
 
 def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weather):
-    """A member that began with a snapshot takes over while the archive is behind. An older member fills the gap."""
+    """If a member that started from a snapshot becomes the leader while the archive is behind, an older member uploads
+    the entries that the new leader lacks."""
     first, second = free_addresses(2)
     how = {"archive": archive, "options": replace(RARELY, log_retain=1), **credentials()}
     with ReplicatedDict(tmp_path / "old", address=first, **how) as old:
         wait_until(lambda: files_in(archive), "the first upload has begun")
         while node_of(old).store.log.start.index < 10:
-            count(old, 100)
+            increment_n(old, 100)
         with ReplicatedDict(tmp_path / "new", address=second, join=first, **how) as new:
             wait_until(lambda: all(member.voter for member in old.members()), "the new member votes")
             assert runner_of(new).parts.history.entries_after(5) is None
@@ -227,7 +238,7 @@ def test_a_new_leader_without_the_history_leaves_no_gap(tmp_path, archive, weath
 
 
 def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
-    """That is the case while `archive=` is rolled out."""
+    """If only the followers have `archive=`, as happens while the option is rolled out, they upload the writes."""
     addresses = free_addresses(3)
     options = Options(archive_interval=0.05)
     with ExitStack() as opened:
@@ -236,21 +247,22 @@ def test_a_follower_uploads_if_the_leader_has_no_archive(tmp_path, archive):
             for number, how in enumerate([{"leader_priority": 2}, *[{"archive": archive, "leader_priority": 0}] * 2])
         ]
         wait_until(lambda: nodes[0].status().is_leader, "the node without an archive leads")
-        count(nodes[0], 5)
-        uploaded(*nodes[1:])
+        increment_n(nodes[0], 5)
+        wait_until_uploaded(*nodes[1:])
         assert has_every_revision(archive, 5)
 
 
 def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, weathers):
+    """Only the current leader writes to the archive, before and after a transfer of leadership."""
     with cluster(tmp_path, archive=archive, options=OFTEN) as nodes:
         for target in nodes[:2]:
-            uploaded(*nodes)
+            wait_until_uploaded(*nodes)
             leader_of(nodes).transfer_leadership(target.status().address)
-            count(target, 1)
-            uploaded(*nodes)
+            increment_n(target, 1)
+            wait_until_uploaded(*nodes)
             before = [each.requests["write"] for each in weathers]
-            count(nodes[2], 3)
-            uploaded(*nodes)
+            increment_n(nodes[2], 3)
+            wait_until_uploaded(*nodes)
             wrote = [each.requests["write"] > was for each, was in zip(weathers, before, strict=True)]
             assert wrote == [node is target for node in nodes]
     assert has_every_revision(archive, 8)
@@ -260,13 +272,14 @@ def test_followers_leave_the_archive_to_the_leader(tmp_path, archive, weathers):
 def lost(tmp_path, archive):
     """The archive of a dict that was lost."""
     with ReplicatedDict(tmp_path / "node", archive=archive) as d:
-        count(d, 2)
+        increment_n(d, 2)
     shutil.rmtree(tmp_path / "node")
     return archive
 
 
 def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
-    """Each restored cluster has a part of its own, which readers get. An earlier part can be named."""
+    """A new single node refuses to start on an archive that has data, but can be restored from it. Each restored
+    cluster writes to its own folder of the archive. Readers get the latest folder, unless they name an earlier one."""
     with pytest.raises(StorageError, match=r"has data.*replidict restore"):
         ReplicatedDict(tmp_path / "node", archive=lost)
     [part] = lost.iterdir()
@@ -279,12 +292,15 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
     with pytest.raises(HistoryLost, match=rf"earlier part.*{part.name}"):
         Archive(lost).at(1000)
     assert Archive(lost).at(1).revision == 1
+
+    # The folder of the lost cluster is unchanged.
     assert [name for name in files_in(lost) if name.startswith(part.name)] == files
 
 
 @pytest.mark.parametrize("fault", ["denied", "hanging"])
 def test_a_single_node_does_not_start_without_seeing_the_archive(tmp_path, archive, weather, fault):
-    """A node that has data does."""
+    """A new single node refuses to start if it can't read the archive, which might have data. A node that already has
+    data starts anyway."""
     ReplicatedDict(tmp_path / "old").close()
     weather.error = PermissionError("denied")
     with ReplicatedDict(tmp_path / "old", archive=archive) as d:
@@ -296,6 +312,8 @@ def test_a_single_node_does_not_start_without_seeing_the_archive(tmp_path, archi
 
 
 def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
+    """Empty nodes with `discover=` don't create a cluster if the archive has data. They say to restore it, and join the
+    restored node."""
     addresses = free_addresses(2)
     how = {"discover": addresses, "voter_count": 2, "archive": lost, "options": OFTEN, **credentials()}
     with ReplicatedDict(tmp_path / "second", address=addresses[1], **how) as second:
@@ -308,7 +326,7 @@ def test_nodes_with_discover_wait_for_the_restored_one(tmp_path, lost):
         ReplicatedDict.restore(lost, tmp_path / "first", address=addresses[0])
         with ReplicatedDict(tmp_path / "first", address=addresses[0], **how):
             assert second.increment("n", timeout=60) == 3
-            uploaded(second)
+            wait_until_uploaded(second)
     assert Archive(lost).at(None)["n"] == 3
 
 
@@ -317,7 +335,7 @@ def test_nodes_with_discover_found_over_an_empty_archive(tmp_path, archive):
     with ReplicatedDict(
         tmp_path / "node", address=address, discover=address, voter_count=1, archive=archive, **credentials()
     ) as d:
-        count(d, 1)
+        increment_n(d, 1)
     assert has_every_revision(archive, 1)
 
 
@@ -333,7 +351,7 @@ def test_a_founder_looks_again_if_the_archive_does_not_answer(archive, weather, 
 def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path, lost, caplog):
     files = files_in(lost)
     with cluster(tmp_path, 2, archive=lost, options=OFTEN) as nodes:
-        count(nodes[0], 1)
+        increment_n(nodes[0], 1)
         wait_until(lambda: "replidict restore" in caplog.text, "the error is logged")
         assert all(node.status().archive_lag > 0 for node in nodes)
     assert files_in(lost) == files
@@ -341,10 +359,11 @@ def test_founders_with_peers_leave_the_archive_of_another_cluster_alone(tmp_path
 
 @pytest.mark.parametrize("fault", ["is lost", "is unreachable"])
 def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, weather, fault):
-    """It is 0 again only when the archive can be restored."""
+    """If the archive of an idle dict is deleted or unreachable, `archive_lag` becomes positive. It is 0 again only when
+    the dict can be restored from the archive."""
     with ReplicatedDict(tmp_path / "node", archive=archive, options=replace(OFTEN, archive_retain=4.0)) as d:
-        count(d, 1)
-        uploaded(d)
+        increment_n(d, 1)
+        wait_until_uploaded(d)
         if fault == "is lost":
             weather.is_full = True
             archive.rename(tmp_path / "lost")
@@ -353,12 +372,13 @@ def test_the_lag_of_an_idle_dict_grows_if_its_archive_fails(tmp_path, archive, w
         wait_until(lambda: d.status().archive_lag, "there is a lag")
         weather.is_full = False
         weather.error = None
-        uploaded(d)
+        wait_until_uploaded(d)
         assert Archive(archive).at() == {"n": 1}
 
 
 def test_a_program_that_runs_for_a_moment_renews_and_prunes_its_archive(tmp_path, archive):
-    """It closes its dict before any regular upkeep is due."""
+    """If a program always closes its dict before any periodic upkeep is due, its archive still stays restorable, and
+    old segments are pruned."""
 
     def is_pruned():
         with ReplicatedDict(tmp_path / "node", archive=archive, options=Options(archive_retain=0.1)) as d:

@@ -71,6 +71,8 @@ def machines(tmp_path):
 
 
 def wait_for_actions(d, address, *expected):
+    """Wait until the status lists exactly these membership changes for the member at `address`."""
+
     def actions():
         return tuple(change.action for change in d.status().member_changes if change.address == address)
 
@@ -78,6 +80,8 @@ def wait_for_actions(d, address, *expected):
 
 
 def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
+    """When a voter stops, the standby gets its vote, and the stopped node is later forgotten. The status, the command
+    and the log show these changes. When the node returns, it becomes a standby."""
     caplog.set_level("INFO", "replidict")
     (standby,) = machines.add(1)
     d, lost = machines.a_follower()
@@ -85,6 +89,7 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert (d.status().voter_count, d.status().standbys) == (3, (standby,))
     assert f"{standby}  standby" in out(d, "members") and f"standbys     {standby}" in out(d, "status")
 
+    # A voter stops, and the standby replaces it.
     node_id = machines.nodes[lost].status().node_id
     began = time.time()
     machines.close(lost)
@@ -98,17 +103,19 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
         wait_until(lambda line=f"{standby}: {change.reason}": line in caplog.text, "other members log it, too")
     assert json.loads(out(d, "members", "--json"))["member_changes"][-1]["action"] == "forgotten"
 
+    # The forgotten node returns with its old directory.
     d["meanwhile"] = 1
-    back = machines.open(lost)
-    assert back.get("meanwhile", linearizable=True) == 1
-    assert (back.status().node_id, back.status().standbys) == (node_id, (lost,))
-    wait_for_actions(back, lost, "demoted", "forgotten", "returned")
+    returned = machines.open(lost)
+    assert returned.get("meanwhile", linearizable=True) == 1
+    assert (returned.status().node_id, returned.status().standbys) == (node_id, (lost,))
+    wait_for_actions(returned, lost, "demoted", "forgotten", "returned")
     assert f"'{lost}' is no member" not in caplog.text
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_the_vote_has_moved_when_close_returns(tmp_path, share):
-    """The only voter takes the cluster with it unless it waits."""
+    """When the only voter is closed, `close` waits until the standby has taken over its vote, so the cluster keeps
+    working."""
     old, new = free_addresses(2)
     arguments = {"discover": old, "voter_count": 1, "timeout": 60, **credentials()}
     with ExitStack() as stack:
@@ -133,7 +140,8 @@ sys.stdin.read()
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no SIGTERM to handle")
 def test_the_vote_moves_when_a_program_exits_on_sigterm(tmp_path):
-    """The signal is left to the program, and the one line from the guide is all that it needs."""
+    """The package installs no SIGTERM handler. If the program's own handler calls `sys.exit()`, the only voter hands
+    its vote over before the process ends."""
     old, new = free_addresses(2)
     with (
         subprocess.Popen(
@@ -169,39 +177,43 @@ def test_a_zone_is_a_short_printable_str(tmp_path, zone):
 
 
 def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):
+    """Two members are cut off until they are forgotten, and one of them is also removed. When the network is back, the
+    first one rejoins. The removed one stops, and can only return with an empty directory."""
     d, _ = machines.a_follower()
     cut_off, removed = machines.add(2)
     machines.isolate(cut_off, removed)
     for address in (cut_off, removed):
         wait_for_actions(d, address, "forgotten")
     d.remove_peer(removed)
-    machines.isolate()
+    machines.isolate()  # reconnects all nodes
 
     machines.nodes[cut_off]["back"] = 1
     wait_until(lambda: machines.nodes[removed].status().role == "removed", "it has stopped")
     machines.close(removed)
     with pytest.raises(RemovedError):
         machines.open(removed)
-    assert inspect(machines.path(removed)).exit_code == 8
+    assert inspect(machines.path(removed)).exit_code == 8  # the exit status for a removed node
     shutil.rmtree(machines.path(removed))
     assert machines.open(removed).get("back", linearizable=True) == 1
 
 
 def test_a_forgotten_member_returns_after_all_others_were_replaced(machines):
     old = list(machines.addresses)
-    (away,) = machines.add(1)
-    machines.nodes[away]["k"] = 1
-    machines.close(away)
-    wait_for_actions(machines.nodes[old[0]], away, "forgotten")
+    (absent,) = machines.add(1)
+    machines.nodes[absent]["k"] = 1
+    machines.close(absent)
+    wait_for_actions(machines.nodes[old[0]], absent, "forgotten")
     d = machines.nodes[machines.add(3)[0]]
     for address in old:
         d.remove_peer(address)
         machines.close(address)
         machines.addresses.remove(address)
-    assert machines.open(away).increment("k") == 2
+    assert machines.open(absent).increment("k") == 2
 
 
 def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines, caplog):
+    """A node that restarts with an empty directory replaces the old member at its address, gets the data, and becomes a
+    voter. It doesn't log the removal of its predecessor, which happened before it joined."""
     caplog.set_level("INFO", "replidict")
     d, address = machines.a_follower()
     d["k"] = 1
@@ -223,7 +235,8 @@ def test_a_voter_that_is_restarted_without_a_vote_says_that_it_keeps_it(machines
 
 
 def test_a_running_node_without_files_is_replaced(machines, caplog):
-    """It refuses its peers with the true reason, so they have no connection to it, however briefly."""
+    """If the directory of a running voter is deleted, the node refuses its peers, saying that it has left the cluster.
+    They demote it and then forget it."""
     machines.add(1)
     d, address = machines.a_follower()
     shutil.rmtree(machines.path(address))

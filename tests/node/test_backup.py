@@ -46,6 +46,7 @@ def d(tmp_path: Path) -> Iterator[Dict]:
 
 
 def restored(backup: Path, path: Path) -> dict[Any, Any]:
+    """Restore the backup to `path`, and return the restored dict's content."""
     ReplicatedDict.restore(backup, path)
     with ReplicatedDict[Any, Any](path) as opened:
         return opened.snapshot()
@@ -57,7 +58,7 @@ def damage_a_row(path: Path) -> None:
         db.execute("UPDATE state SET value = x'f00d' WHERE position = (SELECT min(position) FROM state)")
 
 
-def left_in(directory: Path) -> list[str]:
+def names_in(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
@@ -67,14 +68,14 @@ def left_in(directory: Path) -> list[str]:
 def test_it_records_its_origin(d: Dict, tmp_path: Path) -> None:
     """The backup file records its cluster, node and time. `backup` returns its size, keys, revision and index."""
     before = dt.datetime.now(dt.UTC).replace(microsecond=0)
-    made = d.backup(tmp_path / "b")
+    backup = d.backup(tmp_path / "b")
     status = d.status()
-    assert (made.path, made.revision, made.index, made.keys) == (tmp_path / "b", 1, status.applied_index, 3)
-    held = snapshot.check(tmp_path / "b")
-    assert held.origin is not None and held.size == made.size == made.path.stat().st_size
-    assert held.origin == schema.Origin(status.cluster_id, status.node_id, "local", held.origin.taken_at)
-    assert before <= dt.datetime.fromisoformat(held.origin.taken_at) <= dt.datetime.now(dt.UTC)
-    assert sys.platform == "win32" or made.path.stat().st_mode & 0o077 == 0, "only this user can read it"
+    assert (backup.path, backup.revision, backup.index, backup.keys) == (tmp_path / "b", 1, status.applied_index, 3)
+    checked = snapshot.check(tmp_path / "b")
+    assert checked.origin is not None and checked.size == backup.size == backup.path.stat().st_size
+    assert checked.origin == schema.Origin(status.cluster_id, status.node_id, "local", checked.origin.taken_at)
+    assert before <= dt.datetime.fromisoformat(checked.origin.taken_at) <= dt.datetime.now(dt.UTC)
+    assert sys.platform == "win32" or backup.path.stat().st_mode & 0o077 == 0, "only this user can read it"
 
 
 def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
@@ -84,12 +85,12 @@ def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
     for name in links:
         (tmp_path / name).symlink_to(tmp_path / "nowhere")
     commits = copy_of(d).store.file.commits
-    before = left_in(tmp_path)
+    before = names_in(tmp_path)
     for name in ("b", "d", *links):
         with pytest.raises(FileExistsError, match=name):
             d.backup(tmp_path / name)
     assert (tmp_path / "b").read_text() == "precious"
-    assert (left_in(tmp_path), copy_of(d).store.file.commits) == (before, commits)
+    assert (names_in(tmp_path), copy_of(d).store.file.commits) == (before, commits)
 
 
 def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
@@ -98,7 +99,7 @@ def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
     with ThreadPoolExecutor(4) as threads:
         backing_up = [threads.submit(d.backup, tmp_path / "b") for _ in range(4)]
     assert [type(each.exception()) for each in backing_up if each.exception()] == [FileExistsError] * 3
-    assert left_in(tmp_path) == ["b", "d"]
+    assert names_in(tmp_path) == ["b", "d"]
 
 
 @pytest.mark.parametrize("path", ["", ".", "/", None, 3])
@@ -117,7 +118,7 @@ def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
         ) as caught:
             d.backup(target)
         assert not isinstance(caught.value, StorageError)
-    d["still"] = "here"
+    d["still"] = "here"  # the node still accepts writes
 
 
 @as_root
@@ -128,8 +129,8 @@ def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
         with pytest.raises(ReplidictError, match=r"small/b: no backup was made.*full") as caught:
             d.backup(tmp_path / "small" / "b")
         assert not isinstance(caught.value, StorageError)
-        assert left_in(tmp_path / "small") == []
-    d["still"] = "here"
+        assert names_in(tmp_path / "small") == []
+    d["still"] = "here"  # the node still accepts writes
     assert d.backup(tmp_path / "b").keys == 5
 
 
@@ -142,7 +143,7 @@ def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
                 d[number] = b"x" * 1_000_000
             with pytest.raises(ReplidictError, match=r"no backup was made.*16 MiB to continue"):
                 d.backup(tmp_path / "small" / "b")
-            assert left_in(tmp_path / "small") == ["d"]
+            assert names_in(tmp_path / "small") == ["d"]
             d[100] = b"x" * 1_000_000
             assert d.backup(tmp_path / "elsewhere").keys == 13
         assert len(restored(tmp_path / "elsewhere", tmp_path / "r")) == 13
@@ -157,13 +158,13 @@ def test_a_damaged_row_stops_the_node(d: Dict, tmp_path: Path) -> None:
     wait_until(lambda: d.status().role == "stopped", "the node has stopped")
     with pytest.raises(StorageError, match="checksum"):
         d["k"] = 1
-    assert left_in(tmp_path) == ["d", "good"]
+    assert names_in(tmp_path) == ["d", "good"]
 
 
 @pytest.mark.parametrize("during", ["the copy", "the check"])
 def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, during: str) -> None:
-    """`close` doesn't wait for a running backup. That raises `ClosedError` and leaves no file, and the directory can be
-    reopened immediately."""
+    """`close` doesn't wait for a running backup. The backup raises `ClosedError` and leaves no file, and the directory
+    can be reopened immediately."""
     monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
@@ -173,11 +174,11 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
     d = ReplicatedDict[str, int](tmp_path / "d")
     d.update({f"k{number}": number for number in range(1000)})
 
-    looked = 0
+    pauses = 0
 
-    def wait_a_little() -> None:
-        nonlocal looked
-        looked += 1
+    def pause_until_closed() -> None:
+        nonlocal pauses
+        pauses += 1
         arrived.set()
         wait_until(lambda: runner_of(d).backups._ended is not None, "the dict is closed")
         if during == "the copy":
@@ -185,25 +186,26 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
             while time.monotonic() < deadline:
                 assert runner_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
 
-    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else wait_a_little())
+    # The backup's periodic check for disk space is where the test pauses it.
+    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else pause_until_closed())
     with ThreadPoolExecutor(1) as thread:
         backing_up = thread.submit(d.backup, tmp_path / "b")
         assert arrived.wait(30)
         d.close()
-        with ReplicatedDict[str, int](tmp_path / "d") as again:
-            assert len(again) == 1000
+        with ReplicatedDict[str, int](tmp_path / "d") as reopened:
+            assert len(reopened) == 1000
     assert isinstance(backing_up.exception(), ClosedError)
-    assert (looked, check.call_count) == (1, during == "the check")
-    assert left_in(tmp_path) == ["d"]
+    assert (pauses, check.call_count) == (1, during == "the check")
+    assert names_in(tmp_path) == ["d"]
 
 
 def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check of a snapshot pauses every few hundred rows, so that the node's thread can take the GIL."""
     d.update((number, number) for number in range(3000))
-    made = d.backup(tmp_path / "b")
+    backup = d.backup(tmp_path / "b")
     pauses: list[float] = []
     monkeypatch.setattr(snapshot, "time", SimpleNamespace(sleep=pauses.append))
-    snapshot.check(made.path)
+    snapshot.check(backup.path)
     assert pauses.count(snapshot.PAUSE) >= 3000 // snapshot.CHECK_ROWS
 
 
@@ -226,26 +228,26 @@ def test_a_restored_dict(d: Dict, tmp_path: Path) -> None:
     d["a"] = "changed"
     del d["c"]
     d["c"] = "last"
-    made = d.backup(tmp_path / "b")
+    backup = d.backup(tmp_path / "b")
     before = d.status()
     versions = {key: d.versioned(key) for key in d}
-    later = d.set("a", "after the backup")
+    later_revision = d.set("a", "after the backup")
     ReplicatedDict.restore(tmp_path / "b", tmp_path / "r")
-    with ReplicatedDict[Any, Any](tmp_path / "r") as r:
-        assert list(r.items()) == [("a", "changed"), ("b", (3,)), ("c", "last")]
-        assert {key: r.versioned(key) for key in r} == versions
-        assert not copy_of(r).machine.sessions
-        after = r.status()
-        assert (after.revision > later, after.keys) == (True, 3)
-        assert after.applied_index >= made.index
-        assert r.set("new", 1) == after.revision + 1 < 2**53, "in JavaScript it would be another number"
+    with ReplicatedDict[Any, Any](tmp_path / "r") as restored_dict:
+        assert list(restored_dict.items()) == [("a", "changed"), ("b", (3,)), ("c", "last")]
+        assert {key: restored_dict.versioned(key) for key in restored_dict} == versions
+        assert not copy_of(restored_dict).machine.sessions
+        after = restored_dict.status()
+        assert (after.revision > later_revision, after.keys) == (True, 3)
+        assert after.applied_index >= backup.index
+        assert restored_dict.set("new", 1) == after.revision + 1 < 2**53, "in JavaScript it would be another number"
         with pytest.raises(HistoryLost):
-            r.watch(after=later)
-        assert list(r)[-1] == "new"
-        assert r.status().term > before.term
+            restored_dict.watch(after=later_revision)
+        assert list(restored_dict)[-1] == "new"
+        assert restored_dict.status().term > before.term
         assert after.cluster_id != before.cluster_id and after.node_id != before.node_id
-    with ReplicatedDict[Any, Any](tmp_path / "r") as r:
-        assert r["new"] == 1
+    with ReplicatedDict[Any, Any](tmp_path / "r") as restored_dict:
+        assert restored_dict["new"] == 1
 
 
 def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
@@ -261,15 +263,16 @@ def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
 
 
 def test_restored_with_an_address(d: Dict, tmp_path: Path) -> None:
-    """A node restored with `address` leads its own cluster there, and can only be opened with that address."""
+    """A node restored with `address` leads its own cluster there. It can only be opened with that address, and without
+    `peers=`. An invalid address is refused."""
     (address,) = free_addresses(1)
     d.backup(tmp_path / "b")
     ReplicatedDict.restore(tmp_path / "b", tmp_path / "r", address=address.replace("127.0.0.1", "LOCALHOST"))
     with pytest.raises(ValueError, match="belongs to the node localhost"):
         ReplicatedDict[Any, Any](tmp_path / "r")
-    with ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost")) as r:
-        r["k"] = 1
-        assert r.status().is_leader and r.status().peers == ()
+    with ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost")) as restored_dict:
+        restored_dict["k"] = 1
+        assert restored_dict.status().is_leader and restored_dict.status().peers == ()
     with pytest.raises(ValueError, match="created a cluster alone"):
         ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost"), peers=["a:1"])
     with pytest.raises(ValueError, match="address"):
@@ -277,13 +280,14 @@ def test_restored_with_an_address(d: Dict, tmp_path: Path) -> None:
 
 
 def test_an_empty_path_is_refused(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty path is usually a variable that is not set. It doesn't stand for the current directory."""
+    """`restore` refuses an empty path instead of using the current directory. Such a path is usually a variable that is
+    not set."""
     d.backup(tmp_path / "b")
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     with pytest.raises(ValueError, match="must be the path of a directory"):
         ReplicatedDict.restore(tmp_path / "b", "")
-    assert left_in(tmp_path / "here") == []
+    assert names_in(tmp_path / "here") == []
 
 
 def test_an_empty_dict_can_be_restored(tmp_path: Path) -> None:
@@ -305,7 +309,7 @@ def test_a_place_with_a_node_is_refused(d: Dict, tmp_path: Path) -> None:
     (tmp_path / "d" / FILE_NAME).rename(tmp_path / "moved away")
     with pytest.raises(StorageError, match=r"what is left of one \(mark\)"):
         ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
-    assert left_in(tmp_path / "d") == ["ballast", "history", "last-run", "lock", "mark"]
+    assert names_in(tmp_path / "d") == ["ballast", "history", "last-run", "lock", "mark"]
 
 
 def test_a_damaged_backup_is_refused(d: Dict, tmp_path: Path) -> None:
@@ -346,30 +350,31 @@ def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None
 def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
     """If a restore runs out of disk space, it leaves no node behind, and can be repeated elsewhere."""
     d["big"] = b"x" * 3_000_000
-    made = d.backup(tmp_path / "b")
+    backup = d.backup(tmp_path / "b")
     with small_disk(tmp_path / "small", "1m"):
         with pytest.raises(StorageError, match="could not be created"):
-            ReplicatedDict.restore(made.path, tmp_path / "small" / "r")
+            ReplicatedDict.restore(backup.path, tmp_path / "small" / "r")
         with pytest.raises(StorageError, match="could not be created"):
-            ReplicatedDict.restore(made.path, tmp_path / "small")
-        assert set(left_in(tmp_path / "small")) <= {"lock"}
-    assert restored(made.path, tmp_path / "r")["big"] == b"x" * 3_000_000
+            ReplicatedDict.restore(backup.path, tmp_path / "small")
+        assert set(names_in(tmp_path / "small")) <= {"lock"}
+    assert restored(backup.path, tmp_path / "r")["big"] == b"x" * 3_000_000
 
 
 def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A directory in which `restore` was killed can't be opened as a new node, but `restore` can be repeated there."""
     d["k"] = 1
-    made = d.backup(tmp_path / "b")
+    backup = d.backup(tmp_path / "b")
 
+    # Simulate a kill: the restore ends at a sync, and can't clean up.
     with monkeypatch.context() as patched:
         (tmp_path / "r").mkdir()
         patched.setattr(directory, "remove", lambda path: None)
         patched.setattr(directory, "sync", Mock(side_effect=SystemExit))
         with pytest.raises(SystemExit):
-            ReplicatedDict.restore(made.path, tmp_path / "r")
+            ReplicatedDict.restore(backup.path, tmp_path / "r")
     with pytest.raises(StorageError, match="restore it again"):
         ReplicatedDict(tmp_path / "r")
-    assert restored(made.path, tmp_path / "r") == d.snapshot()
+    assert restored(backup.path, tmp_path / "r") == d.snapshot()
 
 
 # -- automatic snapshots --------------------------------------------------------------------------------------------
@@ -382,21 +387,21 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups, "EVERY", 0.0)
 
 
-def kept(path: Path) -> list[Path]:
+def snapshots_in(path: Path) -> list[Path]:
     """The automatic snapshots of a node, oldest first."""
     return sorted((path / "snapshots").glob("*.db"))
 
 
-def write_until_kept(d: Dict, path: Path) -> None:
+def write_until_snapshot(d: Dict, path: Path) -> None:
     """Write until a new snapshot has been taken."""
-    before = set(kept(path))
+    before = set(snapshots_in(path))
     numbers = itertools.count()
 
     def taken() -> bool:
         number = next(numbers)
         d["n"] = number
         d[number % 10] = number
-        return bool(set(kept(path)) - before)
+        return bool(set(snapshots_in(path)) - before)
 
     wait_until(taken, "a snapshot is taken")
 
@@ -408,49 +413,50 @@ def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> Non
     address = free_addresses(1)[0] if network else None
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, options=Options(snapshot_retain=2)) as d:
         first = None
-        while first is None or first in kept(tmp_path / "d"):
-            write_until_kept(d, tmp_path / "d")
-            first = first or kept(tmp_path / "d")[0]
-        wait_until(lambda: len(kept(tmp_path / "d")) == 2, "the oldest are deleted")
-    for number, path in enumerate(kept(tmp_path / "d")):
-        held = snapshot.check(path)
-        assert held.revision == int(path.name.split("-")[0])
-        assert len(restored(path, tmp_path / f"r{number}")) == held.keys
-    assert left_in(tmp_path / "d" / "snapshots") == [path.name for path in kept(tmp_path / "d")]
+        while first is None or first in snapshots_in(tmp_path / "d"):
+            write_until_snapshot(d, tmp_path / "d")
+            first = first or snapshots_in(tmp_path / "d")[0]
+        wait_until(lambda: len(snapshots_in(tmp_path / "d")) == 2, "the oldest are deleted")
+    for number, path in enumerate(snapshots_in(tmp_path / "d")):
+        checked = snapshot.check(path)
+        assert checked.revision == int(path.name.split("-")[0])
+        assert len(restored(path, tmp_path / f"r{number}")) == checked.keys
+    assert names_in(tmp_path / "d" / "snapshots") == [path.name for path in snapshots_in(tmp_path / "d")]
 
 
 @pytest.mark.usefixtures("often")
 def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No snapshot is taken while nothing has changed, neither of a new node nor after a restart."""
-    looks = []
+    due_checks = []
     due = backups.Automatic._due
 
     def counting(self: backups.Automatic) -> bool:
-        looks.append(due(self))
-        return looks[-1]
+        due_checks.append(due(self))
+        return due_checks[-1]
 
     monkeypatch.setattr(backups.Automatic, "_due", counting)
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        wait_until(lambda: len(looks) > 5, "it looks")
-        assert not any(looks) and not kept(tmp_path / "d")
+        wait_until(lambda: len(due_checks) > 5, "it looks")
+        assert not any(due_checks) and not snapshots_in(tmp_path / "d")
         d["k"] = 1
-        wait_until(lambda: len(kept(tmp_path / "d")) == 1, "one is taken")
-    looks.clear()
+        wait_until(lambda: len(snapshots_in(tmp_path / "d")) == 1, "one is taken")
+    due_checks.clear()
     with ReplicatedDict[Any, Any](tmp_path / "d"):
-        wait_until(lambda: len(looks) > 5, "it looks")
-    assert not any(looks) and len(kept(tmp_path / "d")) == 1
+        wait_until(lambda: len(due_checks) > 5, "it looks")
+    assert not any(due_checks) and len(snapshots_in(tmp_path / "d")) == 1
 
 
 def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a change, a snapshot is due once the newest is half an hour old, even if another process took that."""
+    """After a change, a snapshot is due once the newest one is half an hour old, even if an earlier run took it. It is
+    also due if the newest one has a date in the future."""
     with monkeypatch.context() as patch:
         patch.setattr(backups, "POLL_INTERVAL", 0.005)
         with ReplicatedDict[Any, Any](tmp_path / "d") as d:
             d["k"] = 1
-            wait_until(lambda: len(kept(tmp_path / "d")) == 1, "the first is taken")
+            wait_until(lambda: len(snapshots_in(tmp_path / "d")) == 1, "the first is taken")
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["k"] = 2
-        (path,) = kept(tmp_path / "d")
+        (path,) = snapshots_in(tmp_path / "d")
         assert not runner_of(d).parts.automatic._due()
         written = path.stat().st_mtime
         os.utime(path, (written - 1801, written - 1801))
@@ -461,14 +467,14 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.usefixtures("often")
 def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
-    """With `snapshot_retain=0`, the node never looks whether a snapshot is due, and the existing ones are kept."""
+    """With `snapshot_retain=0`, the node never checks whether a snapshot is due, and the existing ones are kept."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        write_until_kept(d, tmp_path / "d")
-    before = kept(tmp_path / "d")
+        write_until_snapshot(d, tmp_path / "d")
+    before = snapshots_in(tmp_path / "d")
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as d:
         d["more"] = 1
         assert runner_of(d).node.call_and_wait(runner_of(d).parts.automatic.step) == math.inf
-    assert kept(tmp_path / "d") == before
+    assert snapshots_in(tmp_path / "d") == before
 
 
 def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
@@ -477,7 +483,7 @@ def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
     (tmp_path / "d" / "snapshots" / backups.UNFINISHED).write_bytes(b"half")
     (tmp_path / "d" / "snapshots" / "mine").write_text("a note")
     with ReplicatedDict[Any, Any](tmp_path / "d"):
-        assert left_in(tmp_path / "d" / "snapshots") == ["mine"]
+        assert names_in(tmp_path / "d" / "snapshots") == ["mine"]
 
 
 @pytest.mark.usefixtures("often")
@@ -498,15 +504,16 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
             wait_until(tried_again, "it has tried a few times")
             assert len([each for each in caplog.records if each.levelno == logging.WARNING]) == 1
             assert "no backup was made" in caplog.text and str(path / "snapshots") in caplog.text
-            assert left_in(path / "snapshots") == []
+            assert names_in(path / "snapshots") == []
             assert d.status().role == "leader"
 
 
 @pytest.mark.usefixtures("often")
 def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
+    """If an unclosed dict is garbage-collected in its own snapshot thread, it is closed with a `ResourceWarning`. No
+    partial snapshot is left, and the data is intact."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
-    host = runner_of(d)
+    runner = runner_of(d)
     cycle: list[Any] = [d]
     cycle.append(cycle)
     arrived = threading.Event()
@@ -527,12 +534,12 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
             assert arrived.wait(30)
             del d, cycle
             go_on.set()
-            wait_until(lambda: host.node.failure is not None, "it is closed")
-            host.close()
+            wait_until(lambda: runner.node.failure is not None, "it is closed")
+            runner.close()
     finally:
         gc.enable()
     assert [each.category for each in caught] == [ResourceWarning]
-    wait_until(lambda: host.parts.automatic._worker.is_unused, "the thread has ended")
-    assert left_in(tmp_path / "d" / "snapshots") == []
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as again:
-        assert len(again) == 100
+    wait_until(lambda: runner.parts.automatic._worker.is_unused, "the thread has ended")
+    assert names_in(tmp_path / "d" / "snapshots") == []
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as reopened:
+        assert len(reopened) == 100

@@ -48,11 +48,11 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
 @pytest.fixture
 def nodes(shared: list[Dict]) -> list[Dict]:
     shared[0].clear()
-    in_step(shared)
+    catch_up(shared)
     return shared
 
 
-def in_step(nodes: list[Dict]) -> None:
+def catch_up(nodes: list[Dict]) -> None:
     """Wait until every node's copy includes all acknowledged writes."""
     for node in nodes:
         node.barrier(timeout=60)
@@ -66,7 +66,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(replication, "COMMIT_DELAY", 60.0)
     leader = leader_of(nodes)
     counts = [0] * 4  # for the thread of each node, and for this one
-    seen: list[list[int]] = []
+    counts_after_each_write: list[list[int]] = []
 
     def profile(position: int) -> None:
         def count(frame: FrameType, event: str, argument: object) -> None:
@@ -86,17 +86,17 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
         profile(3)
         for number in range(200):
             leader.set("key", number)
-            seen.append(counts.copy())
+            counts_after_each_write.append(counts.copy())
     finally:
         sys.setprofile(None)
         in_nodes(lambda position: sys.setprofile(None), options)
     for position, node in enumerate(nodes):
-        made = [each[position] + (each[3] if node is leader else 0) for each in seen]
-        calls = sorted(after - before for before, after in pairwise(made) if after > before)
+        totals = [each[position] + (each[3] if node is leader else 0) for each in counts_after_each_write]
+        calls = sorted(after - before for before, after in pairwise(totals) if after > before)
         # Authentication tags and TLS need more calls, and so do Windows and Python without the GIL.
-        more = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
+        allowance = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
         # On a slow machine, timers fire during most writes.
-        assert calls[len(calls) // 10] <= (165 if node is leader else 90) + more
+        assert calls[len(calls) // 10] <= (165 if node is leader else 90) + allowance
 
 
 # -- one dict -------------------------------------------------------------------------------------------------------
@@ -122,7 +122,7 @@ def test_status(nodes: list[Dict]) -> None:
     """`status()` agrees on all nodes: one leader, everybody connected, and equal indices after the last write."""
     leader = leader_of(nodes)
     nodes[0]["a"] = 1
-    in_step(nodes)
+    catch_up(nodes)
     wait_until(lambda: len({node.status().commit_index for node in nodes}) == 1, "all know what is committed")
     addresses = {node.status().address for node in nodes}
     for node in nodes:
@@ -174,7 +174,7 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
         nodes[number % 3][number] = [number]
     nodes[1].pop(7)
     nodes[2][3] = "again"
-    in_step(nodes)
+    catch_up(nodes)
     before = [(key, nodes[0].versioned(key)) for key in nodes[0]]
     revision = nodes[0].revision
     ids = [node.status().node_id for node in nodes]
@@ -183,7 +183,7 @@ def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
         for node in nodes:
             node.close()
         nodes = open_all(tmp_path, addresses, stack)
-        in_step(nodes)
+        catch_up(nodes)
         for node in nodes:
             assert [(key, node.versioned(key)) for key in node] == before
             assert node.revision == revision
@@ -211,49 +211,69 @@ def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, st
         leader.set("a", "new", timeout=0.2)
     leader.close()
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
-    back = stack.enter_context(open_member(tmp_path, addresses, number, **how))
+    reopened = stack.enter_context(open_member(tmp_path, addresses, number, **how))
     if share:  # opening starts a node process, which may take longer than the reads should wait
-        back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=60))
-        wait_until(lambda: not back.wait_ready(0) and copy_of(back).link.accepted, "it has attached")
-        set_timeout(back, 1.0)
+        reopened = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=60))
+        wait_until(lambda: not reopened.wait_ready(0) and copy_of(reopened).link.accepted, "it has attached")
+        set_timeout(reopened, 1.0)
     reads: list[Callable[[], object]] = [
-        lambda: back["a"], lambda: back.get("a"), lambda: back.get("a", timeout=0.1), lambda: "a" in back,
-        lambda: back.versioned("a"), lambda: len(back), lambda: list(back), lambda: list(back.items()), back.snapshot,
-        back.scan, back.locks, lambda: back.ttl("a"), lambda: back.revision, lambda: back.watch(snapshot=True),
-        lambda: back.transact(lambda t: t["a"]), lambda: asyncio.run(back.aio.get("a")),
-    ]  # fmt: skip
+        lambda: reopened["a"],
+        lambda: reopened.get("a"),
+        lambda: reopened.get("a", timeout=0.1),
+        lambda: "a" in reopened,
+        lambda: reopened.versioned("a"),
+        lambda: len(reopened),
+        lambda: list(reopened),
+        lambda: list(reopened.items()),
+        reopened.snapshot,
+        reopened.scan,
+        reopened.locks,
+        lambda: reopened.ttl("a"),
+        lambda: reopened.revision,
+        lambda: reopened.watch(snapshot=True),
+        lambda: reopened.transact(lambda t: t["a"]),
+        lambda: asyncio.run(reopened.aio.get("a")),
+    ]
     with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
         for read in [threads.submit(each) for each in reads]:
             with pytest.raises(ReadTimeout, match=r"no leader has brought it up to date|waits for a leader to confirm"):
                 read.result()
-    with client_of(back) as client:
+
+    # The HTTP API reports the timeout, too.
+    with client_of(reopened) as client:
         assert_problem(client.get("/kv/a?timeout=0.1"), "read-timeout", 503)
-    assert back.status().role != "stopped"
+    assert reopened.status().role != "stopped"
     if not share:  # with `share=True`, a node process runs the node, which waits for a leader, too
-        back.backup(tmp_path / "left")
+        reopened.backup(tmp_path / "left")
         ReplicatedDict.restore(tmp_path / "left", tmp_path / "restored")
         with ReplicatedDict[Any, Any](tmp_path / "restored") as restored:
             assert restored == {"a": "old"}, "what it surely has"
+
+    # A second node makes a majority, which commits the write.
     stack.enter_context(open_member(tmp_path, addresses, (number + 1) % 3))
-    assert back.wait_ready(30)
-    set_timeout(back, 60)
-    assert (back["a"], asyncio.run(back.aio.get("a")), back.transact(lambda t: t["a"])) == ("new", "new", "new")
+    assert reopened.wait_ready(30)
+    set_timeout(reopened, 60)
+    assert (reopened["a"], asyncio.run(reopened.aio.get("a")), reopened.transact(lambda t: t["a"])) == (
+        "new",
+        "new",
+        "new",
+    )
 
 
 def test_a_killed_member_can_read_its_commits_alone(tmp_path: Path) -> None:
     """Shortly after a write, a node has recorded that it is committed, so it can read it alone after a crash."""
     with cluster(tmp_path) as nodes:
         nodes[0]["a"] = "new"
-        in_step(nodes)
+        catch_up(nodes)
         addresses = [str(each.status().address) for each in nodes]
         log = node_of(nodes[0]).engine.log
 
-        def noted() -> int:
+        def recorded_index() -> int:
             with closing(HighWaterMark(tmp_path / "n0" / "mark")) as mark:
                 return mark.applied
 
-        wait_until(lambda: noted() == log.last_index, "it is noted")
+        wait_until(lambda: recorded_index() == log.last_index, "it is noted")
         shutil.copytree(tmp_path / "n0", tmp_path / "killed" / "n0")  # the files as a crash would leave them now
-    with open_member(tmp_path / "killed", addresses, 0, timeout=0) as back:
-        assert back == {"a": "new"}
-        assert back.status().leader is None
+    with open_member(tmp_path / "killed", addresses, 0, timeout=0) as reopened:
+        assert reopened == {"a": "new"}
+        assert reopened.status().leader is None

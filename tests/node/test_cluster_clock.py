@@ -34,23 +34,26 @@ def follower(tmp_path):
 
 
 def test_a_later_time_waits_for_the_leader_s_entries(follower):
-    """While the log may have entries that the leader lacks, only an earlier time is adopted."""
+    """While a follower's log may have entries that the leader lacks, the follower adopts the leader's time only if that
+    is earlier than its own."""
     follower.clock.set_from_leader(5000)
-    follower.log.last_term = 1
+    follower.log.last_term = 1  # the log has no entry of the current term, which is 2
     for reported, adopted in ((900_000, 5000), (0, 0)):
         follower.clock.set_from_leader(reported)
         assert follower.clock.now() == adopted
 
 
 def test_a_snapshot_sets_the_time_back(follower):
-    """The deadlines in a snapshot may have been set by a leader whose clock was behind this node's."""
+    """Installing a snapshot resets a follower's clock, because the deadlines in it may have been set by a leader whose
+    clock was behind."""
     follower.clock.set_from_leader(900_000)
     follower.clock.on_snapshot_installed()
     assert follower.clock.now() == 0
 
 
 def test_jitter_causes_no_writes(follower):
-    """Heartbeats with varying delays are not recorded, and the recorded time is never later than the leader's."""
+    """A follower records the leader's time once, not at every heartbeat with a slightly different delay. After a
+    restart, its time is close to the leader's, and never later."""
     with mock.patch.object(LastRun, "_write", autospec=True, side_effect=LastRun._write) as write:
         for beat in range(100):
             follower.seconds += 0.125
@@ -61,7 +64,8 @@ def test_jitter_causes_no_writes(follower):
 
 
 def test_nothing_counts_if_the_boot_clock_has_gone_back(follower):
-    """The record is then from another clock, whatever the boot id says."""
+    """If the boot clock has gone back at a restart, the follower discards its recorded time. The record must be from
+    another clock, whatever the boot id says."""
     follower.clock.set_from_leader(900_000)
     follower.seconds -= 1
     follower.restart()

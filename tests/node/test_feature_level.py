@@ -43,7 +43,7 @@ def pop_needs_the_present_level(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Dict]:
-    """One of two running nodes in a cluster of three. The third founder was never started."""
+    """One of two running nodes in a cluster of three. The third member was never started."""
     addresses = free_addresses(3)
     with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
         first.wait_ready(30)
@@ -61,7 +61,8 @@ def test_a_node_by_itself_has_the_highest_level_at_once(tmp_path: Path) -> None:
 
 
 def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
-    """A write above the level is refused, with the address of the missing member. Other writes still work."""
+    """A write that needs a higher feature level is refused, and the error names the missing member that holds the level
+    down. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
     with pytest.raises(NotCommitted, match=rf"feature level 7.*has level 5.*{missing} can't be reached.*never will be"):
@@ -73,7 +74,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
 
 
 def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Thousands of such writes that wait together are all refused, and the node keeps running."""
+    """Thousands of queued writes that need a higher feature level are all refused, and the node keeps running."""
     monkeypatch.setattr(cmd.Put, "level", LEVEL)
     queued = copy_of(alone).call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
@@ -102,18 +103,21 @@ def test_a_new_cluster_waits_for_no_program(tmp_path: Path, monkeypatch: pytest.
 def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The log, the status and a write that needs the level name the program. Other writes are not held up."""
+    """An attached program of an old release holds the feature level down, even if it has not used its dict. The log,
+    the status and refused writes name it. Other writes succeed, and the level rises when the program ends."""
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
     addresses = free_addresses(3)
-    held = f"{addresses[0]} serves programs that run replidict {OLDEST.version} (process {os.getpid()})"
+    explanation = f"{addresses[0]} serves programs that run replidict {OLDEST.version} (process {os.getpid()})"
     with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1), ExitStack() as program:
         let_attach(first)
         old = program.enter_context(unix.call(runner_of(first).path))
         unix.ask(old, encode(Attach(VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
         with open_member(tmp_path, addresses, 2) as last:
-            wait_until(lambda: held in str(last.status().level_waits_for) and held in caplog.text, "all know why")
+            wait_until(
+                lambda: explanation in str(last.status().level_waits_for) and explanation in caplog.text, "all know why"
+            )
             last.set("k", 1, timeout=60)
-            with pytest.raises(NotCommitted, match=re.escape(held)):
+            with pytest.raises(NotCommitted, match=re.escape(explanation)):
                 last.pop("k", timeout=3600)
             program.close()
             wait_until(lambda: last.status().level_waits_for is None, "the level has risen")
@@ -121,23 +125,25 @@ def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
 
 
 def test_one_founder_with_a_limit_keeps_the_level_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All members say why. The level rises once that founder is started without the option."""
+    """If one founder has `max_feature_level`, the cluster stays at that level, and all members say why. The level rises
+    once that node is restarted without the option."""
     monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
     addresses = free_addresses(2)
-    held = f"{addresses[1]} has max_feature_level={OLDEST.level}"
+    explanation = f"{addresses[1]} has max_feature_level={OLDEST.level}"
     with open_member(tmp_path, addresses, 0) as first:
         with open_member(tmp_path, addresses, 1, options=Options(max_feature_level=OLDEST.level)) as second:
             for d in (first, second):
                 d.set("k", 1, timeout=60)
-                with pytest.raises(NotCommitted, match=held):
+                with pytest.raises(NotCommitted, match=explanation):
                     d.pop("k", timeout=3600)
-                assert d.status().feature_level == OLDEST.level and held in d.status().level_waits_for
+                assert d.status().feature_level == OLDEST.level and explanation in d.status().level_waits_for
         with open_member(tmp_path, addresses, 1):
             wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")
 
 
 def test_a_limit_that_can_not_be_kept_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """One below the previous release is refused, and one that comes too late is warned of."""
+    """A `max_feature_level` below that of the oldest supported release is refused. If the cluster's level is already
+    higher than the option, the node logs a warning."""
     with pytest.raises(ValueError, match=f"max_feature_level=4.*at least {OLDEST.level}"):
         Options(max_feature_level=4)
     ReplicatedDict(tmp_path).close()
@@ -178,19 +184,19 @@ def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
 def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
     """Either side can refuse the other's release. The other side gets the reason, and the connection never opens."""
     security = certificates.security(mode)
-    heard: list[Any] = []
+    checked: list[Any] = []
 
-    def never(address: str, release: Release) -> str:
-        heard.append((address, release))
+    def refuse(address: str, release: Release) -> str:
+        checked.append((address, release))
         return "too old"
 
-    def ever(address: str, release: Release) -> None:
+    def accept(address: str, release: Release) -> None:
         return None
 
-    caller = End(HIGH, security, called=LOW, meet=never if who == "caller" else ever)
-    called = End(LOW, security, called=None, meet=never if who == "called" else ever)
+    caller = End(HIGH, security, called=LOW, meet=refuse if who == "caller" else accept)
+    called = End(LOW, security, called=None, meet=refuse if who == "called" else accept)
     assert refused(caller, called, "version") == "too old"
-    assert heard == [(LOW if who == "caller" else HIGH, THIS)]
+    assert checked == [(LOW if who == "caller" else HIGH, THIS)]
 
 
 # -- waiting for the level ------------------------------------------------------------------------------------------

@@ -98,7 +98,8 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 
 def write_beside_the_data(site: Site) -> None:
-    """Start two founders without their volumes, and the third one after they have begun a second history."""
+    """Write "first" on three founders. Then start two of them without their volumes, write "second", and start the
+    third one."""
     site.run("abc", "first")
     site.set_aside("bc")
     site.start("bc")
@@ -109,7 +110,8 @@ def write_beside_the_data(site: Site) -> None:
 
 
 def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    """The empty founders stop taking writes once the data is back, and both sides report the other."""
+    """Two founders started without their volumes, and began a second history. When the node with the data is back, they
+    refuse writes, and both sides report the conflict. Mounting the volumes restores the first history."""
     write_beside_the_data(site)
     for name, others in {"a": "bc", "b": "a", "c": "a"}.items():
         expected = {site.addresses[each] for each in others}
@@ -132,7 +134,8 @@ def test_missing_volumes_are_mounted(site: Site, caplog: pytest.LogCaptureFixtur
 
 @pytest.mark.slow
 def test_the_witness_is_gone_for_good(site: Site) -> None:
-    """Founders that stand aside say what to do even after a restart, and their own history can be chosen."""
+    """Two founders have begun a second history, and have learned of the first one from a node that is now gone. After a
+    restart they still say what to do, and `recover` can keep their history."""
     write_beside_the_data(site)
     site.stop("abc")
     site.start("bc")
@@ -146,7 +149,8 @@ def test_the_witness_is_gone_for_good(site: Site) -> None:
     ("before", "holder"), [(["ab"], "b"), (["bc", "ac"], "c")], ids=["a second history", "a forked history"]
 )
 def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: str) -> None:
-    """`a` loses its disk, and goes on with a founder that has never met it. `recover` doesn't choose for you."""
+    """Node `a` loses its disk, and continues with a founder that has never met it, so there are two histories. The
+    nodes say to choose one. `recover` refuses to choose, but keeps the one that it is given."""
     for names in before:
         site.run(names, f"written by {names}")
     site.set_aside("a")
@@ -162,7 +166,8 @@ def test_one_of_two_histories_is_chosen(site: Site, before: list[str], holder: s
 
 @pytest.mark.slow
 def test_one_disk_is_lost(site: Site) -> None:
-    """The intact majority goes on, and the wiped founder is removed and joins anew."""
+    """A founder that has lost its disk says that it must be removed and then join again. Following that advice keeps
+    the data."""
     site.run("abc", "first")
     site.set_aside("c")
     site.start("abc")
@@ -176,7 +181,8 @@ def test_one_disk_is_lost(site: Site) -> None:
 
 @pytest.mark.slow
 def test_two_disks_are_lost(site: Site) -> None:
-    """The wiped founders have no majority to remove them, so every node names `recover`."""
+    """If two of three founders have lost their disks, no majority is left to remove them, so every node advises
+    `recover`. Following that advice keeps the data."""
     site.run("abc", "first")
     site.set_aside("bc")
     site.start("a")
@@ -190,7 +196,8 @@ def test_two_disks_are_lost(site: Site) -> None:
 
 @pytest.mark.slow
 def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    """The new machine joins, and the dead one is removed."""
+    """If `peers=` is edited to replace a member, the nodes say to let the new one join, and to remove the old one.
+    Following that advice keeps the data."""
     site.run("abc", "first")
     site.start("abd", peers="abd")
     site.says("d", "with join=.* and remove any member that it replaces")
@@ -203,7 +210,8 @@ def test_an_entry_of_the_list_is_replaced(site: Site, caplog: pytest.LogCaptureF
 
 @pytest.mark.slow
 def test_the_list_shrinks_from_five_to_three(site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    """The two that are no longer listed are removed."""
+    """If two of five members are dropped from `peers=`, the others log that they must be removed with `remove_peer`.
+    Following that advice keeps the data."""
     site.run("abcde", "first", peers="abcde")
     site.start("abc")
     wait_until(lambda: "until you remove it with remove_peer()" in caplog.text, "the members say what to do")

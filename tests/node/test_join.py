@@ -55,7 +55,7 @@ def address_of(node: Dict) -> str:
     return str(node.status().address)
 
 
-def joining(root: Path, address: str, asked: Dict | str, **how: Any) -> Dict:
+def open_joining(root: Path, address: str, asked: Dict | str, **how: Any) -> Dict:
     """Open a new node that joins the cluster of `asked`."""
     member = asked if isinstance(asked, str) else address_of(asked)
     return ReplicatedDict(root / address.rpartition(":")[2], address=address, join=member, **{"timeout": 30, **how})
@@ -65,7 +65,7 @@ def voters(node: Dict) -> list[str]:
     return [member.address for member in node.members() if member.voter]
 
 
-def settled(nodes: list[Dict]) -> None:
+def assert_settled(nodes: list[Dict]) -> None:
     """Wait until all nodes are voters, and check that their contents are equal."""
     addresses = sorted(address_of(node) for node in nodes)
     wait_until(lambda: voters(nodes[0]) == addresses, "all of them are voters")
@@ -83,14 +83,14 @@ def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> N
     a voter."""
     how = given("secret", certificates)
     (address,) = free_addresses(1)
-    with cluster(tmp_path, 2, **how) as nodes, joining(tmp_path, address, nodes[1], voter=False, **how) as replica:
+    with cluster(tmp_path, 2, **how) as nodes, open_joining(tmp_path, address, nodes[1], voter=False, **how) as replica:
         replica["by"] = "the replica"
         nodes[0]["by"] = "another"
         assert replica.get("by", linearizable=True) == "another"
         assert replica.status().role == "learner"
         assert address not in voters(nodes[0])
         replica.add_peer(address)
-        settled([*nodes, replica])
+        assert_settled([*nodes, replica])
         with pytest.raises(ReplidictError, match=f"{address} is a voter: remove it first"):
             nodes[0].add_peer(address, voter=False)
 
@@ -104,8 +104,8 @@ def test_room_made_beforehand(tmp_path: Path) -> None:
         nodes[0]["key"] = "value"
         nodes[2].barrier()
         assert [member.address for member in nodes[2].members() if not member.voter] == [address]
-        with joining(tmp_path, address, nodes[2]) as new:
-            settled([*nodes, new])
+        with open_joining(tmp_path, address, nodes[2]) as new:
+            assert_settled([*nodes, new])
 
 
 def test_a_dict_without_a_network_has_no_others(tmp_path: Path) -> None:
@@ -145,34 +145,35 @@ def test_joining_with_another_spelling(tmp_path: Path) -> None:
 
 def test_join_is_for_the_first_time(tmp_path: Path) -> None:
     """A directory that contains a node is opened as it is, and join= is ignored."""
-    first, second = free_addresses(2)
+    address, nobody = free_addresses(2)
     with cluster(tmp_path, 1) as nodes:
-        with joining(tmp_path, first, nodes[0]) as new:
-            settled([nodes[0], new])
-            identity = new.status().node_id
-        with joining(tmp_path, first, second) as again:
-            settled([nodes[0], again])
-            assert again.status().node_id == identity
+        with open_joining(tmp_path, address, nodes[0]) as new:
+            assert_settled([nodes[0], new])
+            node_id = new.status().node_id
+        with open_joining(tmp_path, address, nobody) as reopened:
+            assert_settled([nodes[0], reopened])
+            assert reopened.status().node_id == node_id
 
 
 def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
-    """A node that was founded by mistake can't join a cluster, and the error says what to do."""
+    """A node that has created its own cluster by mistake can't join another one. The error says what to do, and the
+    node keeps its data."""
     [address] = free_addresses(1)
     with cluster(tmp_path, 1) as nodes:
         path = tmp_path / "other" / address.rpartition(":")[2]
         with ReplicatedDict[Any, Any](path, address=address, share=True) as other:
             other["k"] = "v"
             with pytest.raises(ValueError, match=r"a different cluster than .* give this node an empty directory"):
-                joining(tmp_path / "other", address, nodes[0], share=True)
+                open_joining(tmp_path / "other", address, nodes[0], share=True)
         with pytest.raises(ValueError, match=r"a different cluster than .* give this node an empty directory"):
-            joining(tmp_path / "other", address, nodes[0])
+            open_joining(tmp_path / "other", address, nodes[0])
         with ReplicatedDict[Any, Any](path, address=address) as other:
             assert other == {"k": "v"}
 
 
 def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -> None:
-    """A founder may be started with a join= that names another founder, who needs its vote. A new node that was started
-    with peers= instead of join= can still join."""
+    """A founder that has never met the others can be restarted with a join= that names another founder, who needs its
+    vote. A new node that was first started with peers= by mistake can also be restarted with join=."""
     *founders, newcomer = free_addresses(4)
     open_member(tmp_path, founders, 1).close()
     open_member(tmp_path, [*founders, newcomer], 3).close()
@@ -184,8 +185,8 @@ def test_a_founder_that_never_met_the_others(tmp_path: Path, stack: ExitStack) -
 
 @pytest.mark.parametrize("share", [False, True])
 def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: bool) -> None:
-    """A node that was founded alone can't be opened with peers= that never joined it. Both solutions that the error
-    names work."""
+    """A node that created a cluster alone can't be opened with peers= that never joined it. Both solutions that the
+    error names work."""
     addresses = free_addresses(3)
     own, *others = addresses
     path = tmp_path / "alone"
@@ -196,10 +197,17 @@ def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: boo
                 ReplicatedDict[Any, Any](path, address=own, peers=others, share=True)
     with pytest.raises(ValueError, match=f"an empty directory.* leave out peers= .*join={own}"):
         ReplicatedDict[Any, Any](path, address=own, peers=others, share=share)
+
+    # The first solution: start with an empty directory.
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in (1, 2, 0)]
-        settled(nodes)
-    with ReplicatedDict[Any, Any](path, address=own, share=share) as first, joining(tmp_path, others[0], own) as second:
+        assert_settled(nodes)
+
+    # The second solution: leave out peers=, and let the others join.
+    with (
+        ReplicatedDict[Any, Any](path, address=own, share=share) as first,
+        open_joining(tmp_path, others[0], own) as second,
+    ):
         assert second.get("k", linearizable=True) == "v"
 
 
@@ -207,8 +215,8 @@ def test_a_cluster_that_has_shrunk_knows_its_peers(tmp_path: Path) -> None:
     """If a node's only peer joined it and was removed later, the node can still be opened with peers=."""
     own, other = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "first", address=own) as first:
-        with joining(tmp_path, other, first) as second:
-            settled([first, second])
+        with open_joining(tmp_path, other, first) as second:
+            assert_settled([first, second])
             first.remove_peer(other, timeout=30)
         wait_until(lambda: voters(first) == [own], "it is alone")
     with ReplicatedDict[Any, Any](tmp_path / "first", address=own, peers=[other]) as first:
@@ -224,13 +232,13 @@ def test_an_interrupted_join(tmp_path: Path) -> None:
         security = wire_of(nodes[0])._security
         Joiner(address, address_of(nodes[0]), True, security, 30).join_cluster(identity)
         directory.close()
-        with joining(tmp_path, address, nodes[0]) as new:
-            settled([nodes[0], new])
+        with open_joining(tmp_path, address, nodes[0]) as new:
+            assert_settled([nodes[0], new])
             assert new.status().node_id == identity
 
 
 def test_a_node_that_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
-    """A node that tried to join, and may have been admitted, does not found a cluster when it is started without
+    """A node that tried to join, and may have been admitted, refuses to create a cluster when it is started without
     join=."""
     address, nobody = free_addresses(2)
     failed = f"not join the cluster of {nobody} within 0.1 s: no connection.* Start it again, with the same directory"
@@ -251,51 +259,53 @@ def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None
 
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) -> None:
-    """A founder that has lost its disk and is started again with an empty one stops for good, and the error says how to
-    return. Nobody can join the cluster that it would have founded."""
+    """If the node that created a cluster loses its disk and is started with an empty one, it stops permanently, and the
+    error says how to rejoin. Nobody can join the second cluster that it would have created."""
     addresses = sorted(free_addresses(4))
     founder = addresses.pop(rank)
     newcomer = addresses.pop()
     nodes = [stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))]
     for address in addresses:
-        nodes.append(stack.enter_context(joining(tmp_path, address, nodes[0])))
-    settled(nodes)
+        nodes.append(stack.enter_context(open_joining(tmp_path, address, nodes[0])))
+    assert_settled(nodes)
     nodes.pop(0).close()
     nodes[0].set("key", "value", timeout=30)
-    cure = f"remove {founder} from the cluster through .* and join="
-    with ReplicatedDict[Any, Any](tmp_path / "empty", address=founder) as second:
-        wait_until(lambda: second.status().role == "stopped", "it has heard of the others")
-        with pytest.raises(StorageError, match=cure):
-            second["key"] = "another"
+    advice = f"remove {founder} from the cluster through .* and join="
+    with ReplicatedDict[Any, Any](tmp_path / "empty", address=founder) as wiped:
+        wait_until(lambda: wiped.status().role == "stopped", "it has heard of the others")
+        with pytest.raises(StorageError, match=advice):
+            wiped["key"] = "another"
         with pytest.raises(NotCommitted, match="could not join"):
-            joining(tmp_path, newcomer, second, timeout=1)
+            open_joining(tmp_path, newcomer, wiped, timeout=1)
     nodes[0].remove_peer(founder, timeout=30)
-    with pytest.raises(StorageError, match=f"must not be opened again.*{cure}"):
+    with pytest.raises(StorageError, match=f"must not be opened again.*{advice}"):
         ReplicatedDict[Any, Any](tmp_path / "empty", address=founder)
-    nodes.append(stack.enter_context(joining(tmp_path, founder, nodes[1])))
-    settled(nodes)
+
+    # Following the advice works.
+    nodes.append(stack.enter_context(open_joining(tmp_path, founder, nodes[1])))
+    assert_settled(nodes)
     assert nodes[-1]["key"] == "value"
 
 
 def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -> None:
-    """A founder that lost its disk, joined again and is now the only member is not stopped by a removed member that
-    returns and knows only the founder's previous identity. That member learns of its removal."""
-    founder, other, away = sorted(free_addresses(3))
+    """A founder has lost its disk and joined again, and is now the only member. If a removed member returns that knows
+    only the founder's previous identity, the founder keeps running, and the returning node learns of its removal."""
+    founder, other, removed = sorted(free_addresses(3))
     first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
-    nodes = [first, *(stack.enter_context(joining(tmp_path, each, first)) for each in (other, away))]
-    settled(nodes)
+    nodes = [first, *(stack.enter_context(open_joining(tmp_path, each, first)) for each in (other, removed))]
+    assert_settled(nodes)
     nodes[2].close()
-    nodes[0].remove_peer(away, timeout=30)
+    nodes[0].remove_peer(removed, timeout=30)
     nodes[1].remove_peer(founder, timeout=30)
     nodes[0].close()
-    anew = stack.enter_context(joining(tmp_path, founder, nodes[1]))
-    settled([nodes[1], anew])
-    anew.remove_peer(other, timeout=30)
-    wait_until(lambda: voters(anew) == [founder], "it is alone")
-    with pytest.raises(RemovedError), joining(tmp_path, away, anew) as returned:
+    rejoined = stack.enter_context(open_joining(tmp_path, founder, nodes[1]))
+    assert_settled([nodes[1], rejoined])
+    rejoined.remove_peer(other, timeout=30)
+    wait_until(lambda: voters(rejoined) == [founder], "it is alone")
+    with pytest.raises(RemovedError), open_joining(tmp_path, removed, rejoined) as returned:
         returned.barrier(timeout=30)
-    copy_of(anew).engine.on_identity_conflict(away, Lineage())  # what a release before 0.8.0 reports instead
-    anew.set("key", "goes on", timeout=30)
+    copy_of(rejoined).engine.on_identity_conflict(removed, Lineage())  # what a release before 0.8.0 reports instead
+    rejoined.set("key", "goes on", timeout=30)
 
 
 def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
@@ -307,9 +317,9 @@ def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
         with pytest.raises(ReplidictError, match="is a founding member"):
             runner_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
     with pytest.raises(ReplidictError, match=r"with peers=, like the other .*, or remove it from the cluster first"):
-        joining(tmp_path, addresses[2], nodes[0])
+        open_joining(tmp_path, addresses[2], nodes[0])
     nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))
-    settled(nodes)
+    assert_settled(nodes)
 
 
 # -- nodes that can't join --------------------------------------------------------------------------------------------
@@ -339,9 +349,9 @@ def test_other_credentials(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with cluster(tmp_path, 1, secret=SECRET) as nodes:
         with pytest.raises(SecurityError, match="give nodes and clients the same tls= or secret="):
-            joining(tmp_path, address, nodes[0])
+            open_joining(tmp_path, address, nodes[0])
         with pytest.raises(SecurityError, match="different secrets"):
-            joining(tmp_path, address, nodes[0], secret=SECRET + "!")
+            open_joining(tmp_path, address, nodes[0], secret=SECRET + "!")
         assert len(nodes[0].members()) == 1
 
 
@@ -349,7 +359,7 @@ def test_an_address_that_can_not_be_had(tmp_path: Path) -> None:
     """A node whose own address is in use is not admitted."""
     with cluster(tmp_path, 1) as nodes, socket.create_server(("127.0.0.1", 0)) as taken:
         with pytest.raises(ReplidictError, match="another process listens there"):
-            joining(tmp_path, f"127.0.0.1:{taken.getsockname()[1]}", nodes[0])
+            open_joining(tmp_path, f"127.0.0.1:{taken.getsockname()[1]}", nodes[0])
         assert len(nodes[0].members()) == 1
 
 
@@ -364,18 +374,18 @@ def test_without_a_leader(tmp_path: Path, stack: ExitStack) -> None:
     wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
     assert [(member.match_index, member.is_leader) for member in nodes[0].members()] == [(None, False)] * 3
     with pytest.raises(NotCommitted, match="no leader could be reached"):
-        joining(tmp_path, addresses[3], nodes[0], timeout=1)
+        open_joining(tmp_path, addresses[3], nodes[0], timeout=1)
     with ThreadPoolExecutor(1) as thread:
-        coming = thread.submit(joining, tmp_path, addresses[3], nodes[0], timeout=60)
+        coming = thread.submit(open_joining, tmp_path, addresses[3], nodes[0], timeout=60)
         nodes[1:] = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in (1, 2)]
         nodes.append(stack.enter_context(coming.result()))
-    settled(nodes)
+    assert_settled(nodes)
 
 
 # -- leaving ----------------------------------------------------------------------------------------------------------
 
 
-def gone(node: Dict) -> None:
+def assert_removed(node: Dict) -> None:
     """Check that this node stops because it was removed, and that its methods raise `RemovedError`."""
     wait_until(lambda: node.status().role == "removed", "it has heard of it")
     assert not node.status().is_leader
@@ -395,22 +405,22 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
         leader = leader_of(nodes)
         nodes.sort(key=lambda node: (node is not leader, address_of(node)))
         leaver = nodes[rank]
-        left = [node for node in nodes if node is not nodes[rank]]
+        remaining = [node for node in nodes if node is not nodes[rank]]
         address = address_of(leaver)
         path = runner_of(leaver).directory.path
-        told: queue.Queue[ReplidictError] = queue.Queue()
-        leaver.on_stop(told.put)
-        left[0].remove_peer(address, timeout=30)
-        assert isinstance(told.get(timeout=30), RemovedError)
-        gone(leaver)
-        left[1].set("key", "goes on", timeout=30)
-        for join in (None, address_of(left[0])):
+        stop_errors: queue.Queue[ReplidictError] = queue.Queue()
+        leaver.on_stop(stop_errors.put)
+        remaining[0].remove_peer(address, timeout=30)
+        assert isinstance(stop_errors.get(timeout=30), RemovedError)
+        assert_removed(leaver)
+        remaining[1].set("key", "goes on", timeout=30)
+        for join in (None, address_of(remaining[0])):
             with pytest.raises(RemovedError, match="empty directory and join="):
                 ReplicatedDict(path, address=address, join=join)
-        settled(left)
+        assert_settled(remaining)
 
 
-def lose_what_is_done(node: Dict) -> None:
+def drop_done_answers(node: Dict) -> None:
     """Drop the answers that tell this node that a membership change is done."""
     changes = copy_of(node).engine.reconfiguration
     ask = changes.ask
@@ -428,14 +438,14 @@ def test_a_node_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> N
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leaver = leader if leads else next(node for node in nodes if node is not leader)
-        left = [node for node in nodes if node is not leaver]
+        remaining = [node for node in nodes if node is not leaver]
         if not answered:
-            lose_what_is_done(leaver)
+            drop_done_answers(leaver)
         leaver.remove_peer(address_of(leaver), timeout=60)
-        gone(leaver)
+        assert_removed(leaver)
         with pytest.raises(RemovedError):
             leaver.remove_peer(address_of(leaver))
-        settled(left)
+        assert_settled(remaining)
 
 
 @pytest.mark.parametrize("removed", [True, False])
@@ -445,7 +455,7 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
     with cluster(tmp_path) as nodes, ThreadPoolExecutor() as threads:
         leader = leader_of(nodes)
         asked = next(node for node in nodes if node is not leader)
-        lose_what_is_done(asked)
+        drop_done_answers(asked)
         change = threads.submit(asked.add_peer, newcomer, timeout=60)
         wait_until(lambda: newcomer in [member.address for member in leader.members()], "it is made")
         if removed:
@@ -457,7 +467,7 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
 
 
 def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If there is no time left for the last retry, the error still says why the earlier requests failed."""
+    """If a membership change times out during a retry, the error still says why the earlier attempt failed."""
     addresses = free_addresses(3)
     with open_member(tmp_path, addresses, 0) as alone:
         node = copy_of(alone)
@@ -480,9 +490,9 @@ def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int)
     number = addresses.index(address_of(down))
     down.close()
     nodes[0].remove_peer(addresses[number], timeout=30)
-    settled(nodes)
+    assert_settled(nodes)
     before = leader_of(nodes).status().term
-    gone(open_member(tmp_path, addresses, number))
+    assert_removed(open_member(tmp_path, addresses, number))
     assert leader_of(nodes).status().term == before
 
 
@@ -505,10 +515,10 @@ def test_hand_over(tmp_path: Path) -> None:
 
 
 def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
-    """Only the node that the configuration names may use its address, even if another one was seen there before. If the
-    configuration names none, the first node that was seen there may use it."""
+    """Only the node id that the cluster's configuration names for an address may connect from it, even if another one
+    was seen there before. If the configuration names none, the first id that was seen there may."""
 
-    def let_in(node: Dict, node_id: str) -> str | None:
+    def refusal_for(node: Dict, node_id: str) -> str | None:
         engine = copy_of(node).engine
         return copy_of(node).call(lambda: engine.identity_refusal(address, node_id)).result(30)
 
@@ -516,12 +526,12 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
         (address,) = free_addresses(1)
         member = copy_of(nodes[0]).store.member
         copy_of(nodes[0]).call(lambda: member.set_first_seen({address: "first"})).result(30)
-        assert let_in(nodes[0], "first") is None
-        assert "was first and is now second" in str(let_in(nodes[0], "second"))
+        assert refusal_for(nodes[0], "first") is None
+        assert "was first and is now second" in str(refusal_for(nodes[0], "second"))
         runner_of(nodes[0]).cluster.admit(address, "second", False, 30)
         for node in nodes:
             node.barrier()
-            assert let_in(node, "second") is None
-            assert "was second and is now first" in str(let_in(node, "first"))
-            assert "was second and is now third" in str(let_in(node, "third"))
-            assert let_in(node, "second") is None
+            assert refusal_for(node, "second") is None
+            assert "was second and is now first" in str(refusal_for(node, "first"))
+            assert "was second and is now third" in str(refusal_for(node, "third"))
+            assert refusal_for(node, "second") is None

@@ -11,7 +11,8 @@ from tests.support.clusters import node_of, wait_until
 
 
 def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch, caplog):
-    """Then it hands over to the node that is no tie-breaker, and says why. No write fails meanwhile."""
+    """The node with the highest `leader_priority` leads. When its disk gets slow, it hands over to the node with the
+    next priority, and logs why. No write fails in the meantime."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
         tie_breaker, other, preferred = (
@@ -30,7 +31,8 @@ def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch
 
 
 def test_a_shared_node_has_the_priority_of_its_first_program(tmp_path, caplog):
-    """A program that gives another one is warned."""
+    """With `share=True`, the node keeps the `leader_priority` of the first program. A program that gives another one
+    gets a warning."""
     (address,) = free_addresses(1)
     with (
         ReplicatedDict(tmp_path, address=address, share=True, leader_priority=7) as first,
@@ -42,7 +44,7 @@ def test_a_shared_node_has_the_priority_of_its_first_program(tmp_path, caplog):
 
 @pytest.mark.parametrize("priority", [-1, 1.5, "2", True, None, 2**62])
 def test_an_invalid_priority_is_refused(tmp_path, priority):
-    """Nothing is created."""
+    """An invalid `leader_priority` raises `ValueError` before the directory is created."""
     with pytest.raises(ValueError, match="leader_priority="):
         ReplicatedDict(tmp_path / "d", leader_priority=priority)
     assert not (tmp_path / "d").exists()

@@ -29,7 +29,7 @@ def small_segments(monkeypatch):
     monkeypatch.setattr("replidict.storage.state.state_table.GATHER_ENTRIES", 8)
 
 
-def size_of(path):
+def history_bytes_in(path):
     total = 0
     for file in path.glob("history/*/*.log"):
         with suppress(FileNotFoundError):
@@ -37,21 +37,24 @@ def size_of(path):
     return total
 
 
-def count_to(d, last, value=b""):
+def write_up_to(d, last, value=b""):
+    """Write once for each number up to `last`, setting the key "n" to it. In a new dict, "n" then equals
+    the revision."""
     for number in range(d.get("n", 0) + 1, last + 1):
         d.update(n=number, value=value)
 
 
-def count_in_step_to(d, last, value=b""):
-    """Count no faster than the history is written. Otherwise, the size of the segments would depend on the load."""
+def write_and_flush_up_to(d, last, value=b""):
+    """Like `write_up_to`, but wait for the history after each write, so that segment sizes don't depend on the load."""
     history = runner_of(d).parts.history
     for number in range(d.get("n", 0) + 1, last + 1):
-        count_to(d, number, value)
+        write_up_to(d, number, value)
         history._node.call_and_wait(history._write_if_due)
         wait_until(lambda: not history._node.call_and_wait(history._is_due), "the segments are written")
 
 
-def has(path, revision):
+def history_has(path, revision):
+    """Return whether the history in the directory can produce the state at this revision."""
     try:
         return Archive(path).at(revision)["n"] == revision
     except HistoryLost:
@@ -59,7 +62,8 @@ def has(path, revision):
 
 
 def test_the_folders_are_synced_for_the_first_segment(tmp_path):
-    """A short run doesn't pay for that. But the Raft log may only drop entries whose segment survives a power cut."""
+    """The history's folders are synced when the first segment is written, not when the dict is opened. The Raft log may
+    only drop entries whose segment survives a power cut."""
     synced = set()
 
     @contextmanager
@@ -71,64 +75,68 @@ def test_the_folders_are_synced_for_the_first_segment(tmp_path):
         folders = {tmp_path.stat().st_ino, (tmp_path / "history").stat().st_ino}
         assert not folders <= synced
         synced.clear()
-        count_in_step_to(d, 20)
-        assert size_of(tmp_path) and folders <= synced
+        write_and_flush_up_to(d, 20)
+        assert history_bytes_in(tmp_path) and folders <= synced
 
 
 def test_a_crash_leaves_no_gap(tmp_path, monkeypatch):
-    """The Raft log keeps what no segment has yet, and the next start writes it."""
+    """The Raft log keeps entries that are in no history segment yet. After a crash, the next start writes them, so the
+    history has no gap."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d, monkeypatch.context() as patch:
         patch.setattr(runner_of(d).parts.history, "_write_due", lambda: None)
-        count_to(d, 50)
+        write_up_to(d, 50)
         with standing_still(d):
             subprocess.run(["cp", "-r", tmp_path / "d", tmp_path / "crashed"], check=True)
     with ReplicatedDict(tmp_path / "crashed", options=QUICK) as d:
-        assert size_of(tmp_path / "crashed")
-        count_to(d, 100)
+        assert history_bytes_in(tmp_path / "crashed")
+        write_up_to(d, 100)
         wait_until(lambda: d.status().log_entries < 20, "the Raft log is short again")
     assert [each.value for each in Archive(tmp_path / "crashed").history("n")] == list(range(1, 101))
 
 
 def test_the_history_is_limited(tmp_path, monkeypatch):
-    """The node takes a snapshot at half of the limit, and drops the oldest part."""
+    """The history never exceeds its size limit: the node takes a snapshot, and drops the oldest revisions."""
     monkeypatch.setattr(local_history, "LIMIT", 200_000)
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         for last in range(10, 410, 10):
-            count_in_step_to(d, last, bytes(1000))
+            write_and_flush_up_to(d, last, bytes(1000))
             wait_until(lambda: not runner_of(d).parts.history.lacks_snapshot(), "a snapshot is taken")
-            assert size_of(tmp_path) <= 200_000
-    assert not has(tmp_path, 1) and has(tmp_path, 400) and list(tmp_path.glob("snapshots/*"))
+            assert history_bytes_in(tmp_path) <= 200_000
+    assert not history_has(tmp_path, 1) and history_has(tmp_path, 400) and list(tmp_path.glob("snapshots/*"))
 
 
 def test_the_history_goes_with_the_oldest_snapshot(tmp_path):
-    """Until a snapshot is deleted, it reaches back to the beginning."""
+    """The history reaches back to the first revision until a snapshot is deleted. From then on, it begins at the oldest
+    remaining snapshot."""
     with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=2)) as d:
         for last in (30, 60, 90):
-            assert last == 30 or has(tmp_path, 1)
-            count_in_step_to(d, last)
+            assert last == 30 or history_has(tmp_path, 1)
+            write_and_flush_up_to(d, last)
             runner_of(d).parts.automatic._take()
-    assert [has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
+    assert [history_has(tmp_path, each) for each in (1, 59, 60, 75)] == [False, False, True, True]
 
 
 def test_a_snapshot_closes_the_gap_of_a_member_that_was_behind():
-    """The member has no record of what it has missed, and says so."""
+    """A member that caught up from the leader's snapshot takes a snapshot of its own, and its history continues from
+    there. Revisions that it missed raise `HistoryLost`."""
     with Cluster(3, options=replace(CLUSTER, log_retain=4, snapshot_retain=3)) as nodes:
         behind = (nodes.leader() + 1) % 3
         path = runner_of(nodes[behind]).path
         nodes.kill(behind)
-        count_to(nodes[nodes.leader()], 50)
+        write_up_to(nodes[nodes.leader()], 50)
         wait_until(lambda: all(d.status().log_entries < 25 for d in nodes), "the logs are short")
         nodes.restart(behind)
         wait_until(lambda: bool(list(path.glob("snapshots/*.db"))), "the member takes a snapshot")
-        count_to(nodes[behind], 80)
-        assert [has(path, each) for each in (10, 50, 65, 80)] == [False, True, True, True]
+        write_up_to(nodes[behind], 80)
+        assert [history_has(path, each) for each in (10, 50, 65, 80)] == [False, True, True, True]
 
 
 @pytest.mark.parametrize("how", ["restore", "recover"])
 def test_the_history_of_a_new_cluster_begins_at_once(tmp_path, how):
-    """A mistake can be undone even if it is the first write, and the program ends right after it."""
+    """After `restore` or `recover`, the state before the very first write is in the history, even if the program ends
+    right after that write. Only `recover` also keeps the earlier history."""
     with ReplicatedDict(tmp_path / "old", options=QUICK) as d:
-        count_to(d, 5)
+        write_up_to(d, 5)
     path = tmp_path / ("new" if how == "restore" else "old")
     if how == "restore":
         ReplicatedDict.restore(tmp_path / "old", path)
@@ -139,62 +147,68 @@ def test_the_history_of_a_new_cluster_begins_at_once(tmp_path, how):
         before = d.revision
         d.clear()
     assert before > 5 and Archive(path).at(before)["n"] == 5 and not Archive(path).at()
-    assert has(path, 3) == (how == "recover")
+    assert history_has(path, 3) == (how == "recover")
 
 
 def test_another_node_does_not_continue_the_history(tmp_path):
-    """Somebody has deleted the database, but left the rest of the directory."""
+    """If the database was deleted but the rest of the directory was left, the new node's history has nothing of the old
+    node's."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
-        count_to(d, 30, b"old")
+        write_up_to(d, 30, b"old")
         runner_of(d).parts.automatic._take()
     (tmp_path / "replidict.db").unlink()
     with ReplicatedDict(tmp_path, options=QUICK) as d:
-        count_to(d, 40, b"new")
+        write_up_to(d, 40, b"new")
     assert {Archive(tmp_path).at(each)["value"] for each in (5, 30, 40)} == {b"new"}
 
 
 def test_a_log_that_a_power_cut_has_shortened(tmp_path):
-    """Segments and snapshots of the lost entries are not mistaken for the entries that take their place."""
+    """If a power cut loses the end of the log, the history shows the entries that were written afterwards, not the lost
+    ones with the same revisions."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
-        count_to(d, 3)
+        write_up_to(d, 3)
     shutil.copy(tmp_path / "d" / "replidict.db", tmp_path / "synced")
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
-        count_to(d, 30, b"lost")
+        write_up_to(d, 30, b"lost")
         runner_of(d).parts.automatic._take()
+
+    # Simulate the power cut by putting the earlier database back.
     shutil.copy(tmp_path / "synced", tmp_path / "d" / "replidict.db")
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
-        count_to(d, 40, b"new")
+        write_up_to(d, 40, b"new")
     assert {Archive(tmp_path / "d").at(each)["value"] for each in (5, 30, 40)} == {b"new"}
 
 
 def test_it_can_be_turned_off(tmp_path):
     """`snapshot_retain=0` deletes the history. The latest state can still be read."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
-        count_to(d, 30)
+        write_up_to(d, 30)
     with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=0)) as d:
-        count_to(d, 60)
-        assert not (tmp_path / "history").exists() and not has(tmp_path, 5) and has(tmp_path, 60)
+        write_up_to(d, 60)
+        assert not (tmp_path / "history").exists() and not history_has(tmp_path, 5) and history_has(tmp_path, 60)
 
 
 def test_purging_deleted_values(tmp_path):
-    """A restored directory has no trace of them, as docs/operations/security.md promises."""
+    """A directory that is restored from a backup has no trace of values that were deleted before the backup, as
+    docs/operations/security.md promises."""
     with ReplicatedDict(tmp_path / "d", options=QUICK) as d:
         d["password"] = "hunter2"
-        count_to(d, 30)
+        write_up_to(d, 30)
         d.pop("password")
         d.backup(tmp_path / "backup")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "new")
     ReplicatedDict(tmp_path / "new").close()
 
-    def has_it(name):
+    def contains_password(name):
         return any(b"hunter2" in file.read_bytes() for file in (tmp_path / name).rglob("*") if file.is_file())
 
-    assert has_it("d") and not has_it("new")
+    assert contains_password("d") and not contains_password("new")
 
 
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
-    """By the time the node refuses a value, the history has no files. It begins again when there is room."""
+    """When the disk fills up, the node deletes its history and snapshots before it refuses a value. The history begins
+    again when there is room."""
     monkeypatch.setattr(local_history, "MARGIN", 12 << 20)
     monkeypatch.setattr(local_history, "LIMIT", 8 << 20)
     monkeypatch.setattr("replidict.node.backups.POLL_INTERVAL", 0.05)
@@ -202,12 +216,12 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
     path = tmp_path / "small" / "d"
     with small_disk(tmp_path / "small", "96m"), ReplicatedDict(path, options=QUICK) as d:
         (tmp_path / "small" / "filler").write_bytes(bytes(48 << 20))
-        count_to(d, 60, bytes(100_000))
-        wait_until(lambda: bool(size_of(path) and list(path.glob("snapshots/*.db"))), "there is a history")
+        write_up_to(d, 60, bytes(100_000))
+        wait_until(lambda: bool(history_bytes_in(path) and list(path.glob("snapshots/*.db"))), "there is a history")
         with pytest.raises(DiskFull):
             for number in range(1000):
                 d[number] = bytes(200_000)
-        assert number > 100 and not size_of(path) and not list(path.glob("snapshots/*.db"))
+        assert number > 100 and not history_bytes_in(path) and not list(path.glob("snapshots/*.db"))
         assert any(each.levelno == logging.WARNING and "history" in each.getMessage() for each in caplog.records)
         (tmp_path / "small" / "filler").write_bytes(b"")
         d.clear()
@@ -220,30 +234,31 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
         wait_until(can_undo, "the history begins again")
         revision = d.revision + 1
         d["n"] = revision
-        count_to(d, revision + 30)
-        assert has(path, revision)
+        write_up_to(d, revision + 30)
+        assert history_has(path, revision)
 
 
 def test_no_snapshots_for_a_history_that_has_no_room(tmp_path, monkeypatch, caplog):
-    """They would lead nowhere. The node warns once, and its Raft log stays short."""
+    """If the disk has no room for the history, the node warns once, and takes no snapshots for it. Its Raft log still
+    stays short."""
     monkeypatch.setattr(local_history, "MARGIN", 1 << 60)
     with ReplicatedDict(tmp_path, options=QUICK) as d:
-        count_to(d, 100)
+        write_up_to(d, 100)
         wait_until(lambda: d.status().log_entries < 20, "the Raft log is short")
-        assert not runner_of(d).parts.history.lacks_snapshot() and not size_of(tmp_path)
+        assert not runner_of(d).parts.history.lacks_snapshot() and not history_bytes_in(tmp_path)
     assert caplog.text.count("can't keep the history") == 1
 
 
 def test_extra_snapshots_push_out_no_regular_one(tmp_path):
-    """After a migration that outgrows the history, the snapshot from before it is all that can undo it. The extra
-    snapshots don't put off the next regular one, and they go when the history is turned off."""
+    """The extra snapshots that the history takes neither replace nor postpone a regular one, which may be the only way
+    to undo a large migration. Turning the history off deletes only the extra ones."""
     with ReplicatedDict(tmp_path, options=Options(durability="process", snapshot_retain=1)) as d:
         automatic = runner_of(d).parts.automatic
-        count_to(d, 1)
+        write_up_to(d, 1)
         automatic._take()
         (regular,) = tmp_path.glob("snapshots/*.db")
         for last in (2, 3, 4):
-            count_to(d, last)
+            write_up_to(d, last)
             automatic._take(extra=True)
         assert len(list(tmp_path.glob("snapshots/*-extra.db"))) == 2 and regular.exists()
         os.utime(regular, (0, 0))
@@ -253,10 +268,11 @@ def test_extra_snapshots_push_out_no_regular_one(tmp_path):
 
 
 def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
-    """The regular one is tried again at the next poll, not half an hour later."""
+    """If there is no room for a regular snapshot, the extra ones are deleted. The regular one is tried again at the
+    next poll, not half an hour later."""
     with ReplicatedDict(tmp_path, options=QUICK) as d:
         automatic = runner_of(d).parts.automatic
-        count_to(d, 1)
+        write_up_to(d, 1)
         automatic._take(extra=True)
         monkeypatch.setattr("replidict.node.backups.ROOM", 1 << 60)
         automatic._take()
@@ -265,14 +281,15 @@ def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("then", ["many writes", "hours pass", "damage", "full disk"])
 def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, monkeypatch, then):
-    """The latest writes are then saved outside the database all the same. It doesn't stand in for ever."""
+    """A large dict postpones its next snapshot while a short history has the latest writes, which can then be read
+    without the database. The snapshot is taken after many writes, some hours, damage or a full disk."""
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
     path = tmp_path / "d"
     with ReplicatedDict(path) as d:
         automatic = runner_of(d).parts.automatic
         history = runner_of(d).parts.history
         d["large"] = bytes(2_000_000)
-        count_to(d, 30)
+        write_up_to(d, 30)
         automatic._take_or_put_off()
         (first,) = automatic.files
         d["n"] = 31
@@ -285,9 +302,9 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
 
         match then:
             case "many writes":
-                before = size_of(path)
-                count_in_step_to(d, 70, os.urandom(30_000))
-                wait_until(lambda: size_of(path) > before + 600_000, "the segments are written")
+                before = history_bytes_in(path)
+                write_and_flush_up_to(d, 70, os.urandom(30_000))
+                wait_until(lambda: history_bytes_in(path) > before + 600_000, "the segments are written")
             case "hours pass":
                 os.utime(path / first.name, (time.time() - backups.LONGEST,) * 2)
             case "damage":
@@ -301,18 +318,19 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
 
 @pytest.mark.parametrize("then", ["the history outgrows its limit", "the disk gets tight", "a tight disk fills up"])
 def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkeypatch, then):
-    """Otherwise, the last state from before the mistake would be up to six hours old."""
+    """If a large dict has postponed a snapshot, the history up to that point is kept even when later writes exceed its
+    limit or the disk fills up. Otherwise the last state from before a large mistake could be six hours old."""
     monkeypatch.setattr(backups, "LARGE_BYTES", 500_000)
     monkeypatch.setattr(local_history, "LIMIT", 400_000)
     options = replace(QUICK, snapshot_retain=2)
     with ReplicatedDict(tmp_path, options=options) as d:
         d.update(n=1, large=bytes(600_000))
-        wait_until(lambda: d.increment("n") and size_of(tmp_path) > 0, "a segment is written")
+        wait_until(lambda: d.increment("n") and history_bytes_in(tmp_path) > 0, "a segment is written")
     with ReplicatedDict(tmp_path, options=options) as d:
         automatic = runner_of(d).parts.automatic
         automatic.stop()
         automatic._take()
-        count_to(d, good := d["n"] + 5)
+        write_up_to(d, good := d["n"] + 5)
         automatic._take_or_put_off()
         assert automatic.files[-1].revision < good
     with ReplicatedDict(tmp_path, options=options) as d:
@@ -320,13 +338,15 @@ def test_what_stands_in_for_a_snapshot_outlasts_a_large_mistake(tmp_path, monkey
         history = runner_of(d).parts.history
         automatic.stop()
         for _ in range(12 if "limit" in then else 3):
-            count_in_step_to(d, d["n"] + 10, os.urandom(10_000))
+            write_and_flush_up_to(d, d["n"] + 10, os.urandom(10_000))
         if "tight" in then:
             history.give_way(0)
         if "fills up" in then:
             automatic._take(extra=True)
             assert history.give_way(100_000)  # deleting the extra snapshot is enough
         automatic._take()
-        assert has(tmp_path, good) and not has(tmp_path, good + 15)
+
+        # The postponed state is still there. It is dropped at the next snapshot.
+        assert history_has(tmp_path, good) and not history_has(tmp_path, good + 15)
         automatic._take()
         assert all(file.last > good for file, _ in history._segments.copy())

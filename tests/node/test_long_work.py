@@ -13,13 +13,13 @@ from tests.support.internals import copy_of
 COUNT = 2000
 
 
-def with_ttl(d):
+def add_keys_with_ttl(d):
     with d.transaction() as t:
         for number in range(COUNT):
             t.set(f"key/{number}", number, ttl=600)
 
 
-def with_leases(d):
+def add_leases(d):
     leases = [copy_of(d).leases.ask(600)[0] for _ in range(COUNT)]
     wait_until(lambda: all(each.granted for each in leases), "all are granted")
 
@@ -33,12 +33,16 @@ def renew(d):
 
 @pytest.mark.parametrize(
     ("prepare", "act"),
-    [(with_ttl, lambda d: d.clear()), (with_ttl, lambda d: d.sub("key/").clear()), (with_leases, renew)],
+    [
+        (add_keys_with_ttl, lambda d: d.clear()),
+        (add_keys_with_ttl, lambda d: d.sub("key/").clear()),
+        (add_leases, renew),
+    ],
     ids=["clear", "clear a sub-dict", "renew"],
 )
 def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
-    """Counts the lines that run between two signs of life, until the entry is in the tables and in the digest. A few
-    cheap passes over all elements are fine, but the real work takes dozens of lines for each."""
+    """While a node applies an entry that affects thousands of keys or leases, it keeps calling `keep_alive`. The test
+    counts the lines that run between two such calls: a few per element are fine, but the real work takes dozens."""
     node = copy_of(d)
     silences = [0]
     prepare(d)
@@ -67,8 +71,8 @@ def test_no_long_loop_is_silent(d, monkeypatch, prepare, act):
 
 @pytest.mark.parametrize(("counters", "most_mib"), [(0, 2), (100, 4)])
 def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, counters, most_mib):
-    """Under heavy traffic, all members take their snapshots at once, and each has megabytes to write first. Counters
-    that are rewritten in between make the average row look small."""
+    """A backup writes the node's buffered values in pieces of a few MiB, and calls `keep_alive` in between. That also
+    holds if many small counters make the average row look small."""
     node = copy_of(d)
     node.store.table.most_bytes = 16 * 2**20  # more than one step may write
     node._limit_keeper._table_bytes = node.store.table.most_bytes

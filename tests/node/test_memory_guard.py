@@ -15,8 +15,11 @@ from tests.support.internals import copy_of
 
 
 def test_the_stages(caplog):
-    """Deleting keys helps even if the process doesn't shrink, but only until it grows again."""
+    """As memory runs low, the guard first shrinks caches and then refuses values. Deleting keys ends the refusal even
+    if the process doesn't shrink, but only until it grows again."""
     guard = MemoryGuard("this node", 320 * MiB, lambda: left * MiB)
+
+    # Each stage has the MiB of memory left, the dict's size in MiB, and the expected `is_short` and refusal.
     stages = [
         (200, 50, False, False), (70, 90, True, False), (90, 90, True, False), (39, 100, True, True),
         (41, 99, True, True), (39, 50, True, False), (36, 90, True, False), (30, 100, True, True),
@@ -29,7 +32,8 @@ def test_the_stages(caplog):
 
 
 def test_shrinking_before_the_shortage_counts():
-    """After a `clear`, new values fit into the memory of the old ones."""
+    """If the dict was cleared before memory got short, the guard refuses nothing while it grows again, because new
+    values fit into the memory of the old ones."""
     guard = MemoryGuard("this node", 320 * MiB, lambda: left * MiB)
     for minute, (left, size) in enumerate([(46, 100), (46, 0), (39, 15), (36, 90)]):
         guard.step(60 * minute, size * MiB)
@@ -53,12 +57,14 @@ assert guard.refusal is None, guard.refusal
 
 @pytest.mark.skipif(sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs malloc_trim")
 def test_freed_memory_is_released_before_anything_is_refused():
-    """Evicted values leave holes in the heap, which count towards a container's limit."""
+    """The guard returns freed heap memory to the system before it refuses values. Holes in the heap count towards a
+    container's limit."""
     subprocess.run([sys.executable, "-c", FRAGMENTS], check=True, timeout=120)
 
 
 def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
-    """They can still delete and lock. The other members and the cluster's limit are not affected."""
+    """A node that is short of memory shrinks its caches, and refuses values from its own callers and connected
+    programs. They can still delete and lock. Other members and the cluster's size limit are not affected."""
     monkeypatch.setattr(memory_guard, "PAUSES", (0, 0))
     with (
         cluster(tmp_path, 2, options=QUICK, timeout=60) as (short, other),
@@ -80,12 +86,16 @@ def test_only_the_callers_of_that_node_are_refused(tmp_path, monkeypatch):
                 with d.lock("lock"):
                     del d["key"]
             assert other.status().max_dict_bytes == limit
+
+            # With a little more memory, only large values are refused.
             patched.setattr(node._limit_keeper._guard, "_measure", lambda: node._limit_keeper._guard._margin // 2)
             wait_until(lambda: copy_of(program).proposals.largest_write, "there is memory for small values")
             for d in short, program:
                 d["session"] = bytes(1000)
                 with pytest.raises(DictFull):
                     d["page"] = bytes(20_000)
+
+        # With the real measurement back, everything is accepted again.
         wait_until(lambda: not copy_of(program).proposals.out_of_memory, "there is memory again")
         program["key"] = 3
         short["key"] = 3

@@ -55,7 +55,8 @@ def feed(start, monkeypatch):
     return Feed(start, monkeypatch)
 
 
-def hands_out_nothing(d, backup):
+def assert_refuses_snapshots(d, backup):
+    """Check that snapshots, copies and backups of this dict fail, because it has not received the cluster's data."""
     for call in (d.snapshot, d.copy, d.sub("f").snapshot, lambda: asyncio.run(d.aio.snapshot())):
         with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
             call()
@@ -65,11 +66,12 @@ def hands_out_nothing(d, backup):
 
 
 def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
-    """Nor can it be read before, because it has a leader."""
+    """A new member that has only a part of the data refuses reads, snapshots, backups, connections and exports. A watch
+    gets its snapshot once all the data has arrived."""
     feed.limit = feed.halfway
     d = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=SHORT)
     wait_until(lambda: d.status().keys == 1, "it has a part of the data")
-    hands_out_nothing(d, tmp_path / "backup")
+    assert_refuses_snapshots(d, tmp_path / "backup")
     with pytest.raises(ReadTimeout, match="has not received the cluster's data"):
         d.get("first")
     with pytest.raises(ReplidictError, match="has not received the cluster's data"):
@@ -84,7 +86,8 @@ def test_the_copy_is_handed_out_only_when_it_is_whole(start, feed, tmp_path):
 
 
 def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
-    """But a member that once had the data hands out what it has, even if its cluster is gone."""
+    """A member that has only a part of the data still refuses snapshots after a restart, and the offline commands call
+    it incomplete. Once it has had all the data, it allows them even if its cluster is gone."""
     feed.limit = feed.halfway
     reopen = partial(start, "new", address=feed.new, join=feed.old, voter=False)
     with reopen(timeout=LONG) as d:
@@ -92,7 +95,7 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
     assert "incomplete" in run(feed.old, "inspect", tmp_path / "new").stdout
     assert "only a part of the cluster's data" in run(feed.old, "recover", tmp_path / "new", given=b"n").stdout
     with reopen(timeout=SHORT) as d:
-        hands_out_nothing(d, tmp_path / "backup")
+        assert_refuses_snapshots(d, tmp_path / "backup")
         feed.send_all()
         assert d.wait_ready(LONG)
     feed.leader.close()
@@ -101,7 +104,8 @@ def test_a_restart_does_not_make_a_part_whole(start, feed, tmp_path):
 
 
 def test_a_program_that_shares_a_new_member_waits_too(start, feed):
-    """It has a copy of its own, which arrives long before."""
+    """With `share=True`, a program's watch gets its snapshot only when the new member has all the data, although the
+    program has received its own copy long before."""
     d = start("new", address=feed.new, discover=feed.old, voter_count=1, share=True, timeout=LONG)
     wait_until(lambda: not d.wait_ready(0) and copy_of(d).has_state, "its copy has arrived")
 
@@ -115,6 +119,8 @@ def test_a_program_that_shares_a_new_member_waits_too(start, feed):
 
 
 def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
+    """On a new member, `aio.snapshot()` of a dict that is attached with `copy=False` waits until all the data has
+    arrived."""
     feed.limit = feed.halfway
     node = start("new", address=feed.new, discover=feed.old, voter_count=1, timeout=LONG)
     wait_until(lambda: node.status().keys == 1, "it has a part of the data")
@@ -131,7 +137,8 @@ def test_a_coroutine_without_a_copy_waits_too(start, feed, tmp_path):
 
 
 def test_a_founder_without_its_peers_can_be_read_but_not_backed_up(start, tmp_path):
-    """Programs open the founders one after the other. But the others may have been writing for a long time."""
+    """A founder that has not met its peers yet reads as empty, since programs open the founders one after the other. It
+    refuses a backup, because the others may have been writing for a long time."""
     addresses = free_addresses(3)
     d = start("late", address=addresses[0], peers=addresses, timeout=SHORT)
     with d.watch(snapshot=True) as watch:
@@ -141,7 +148,8 @@ def test_a_founder_without_its_peers_can_be_read_but_not_backed_up(start, tmp_pa
 
 
 def test_recover_explains_directories_without_data(start, feed, tmp_path):
-    """One node was waiting for others, and one had just been admitted."""
+    """`recover` refuses the directory of a node that was still waiting for others, or had only just been admitted, and
+    says why."""
     own, absent = free_addresses(2)
     start("waiting", address=own, discover=absent).close()
     start("admitted", address=feed.new, join=feed.old, voter=False, timeout=LONG).close()

@@ -19,8 +19,9 @@ from tests.support.internals import copy_of
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
 def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
-    """The write is not acknowledged, the node stops and says so, and `close` returns. If the error does not occur when
-    the node is opened again, it has the write (guarantees: Identical everywhere, Fail-stop)."""
+    """Any exception while an entry is applied stops the node: the write is not acknowledged, calls fail, and `close`
+    returns. If the error doesn't recur when the node is reopened, it has the write (guarantees: Identical everywhere,
+    Fail-stop)."""
     d = ReplicatedDict[str, Any](tmp_path)
     d["k"] = 1
     assert d.submit("other", 1).result(10) == 2
@@ -32,8 +33,8 @@ def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseE
         with pytest.raises(StorageError, match="has stopped"):
             call()
     d.close()
-    with ReplicatedDict[str, Any](tmp_path) as there:
-        assert there["k"] == 2
+    with ReplicatedDict[str, Any](tmp_path) as reopened:
+        assert reopened["k"] == 2
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])

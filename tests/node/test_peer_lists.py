@@ -35,7 +35,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield start
 
 
-def fails_with(d: Dict, text: str) -> None:
+def assert_fails_with(d: Dict, text: str) -> None:
     """Wait until the status explains why the node has no leader. The errors of a write and a read must say the same."""
     wait_until(lambda: re.search(text, d.status().waiting_for or "") is not None, f"the status says {text}")
     with pytest.raises((NotCommitted, OutcomeUnknown), match=text):
@@ -46,13 +46,14 @@ def fails_with(d: Dict, text: str) -> None:
 
 @pytest.mark.parametrize("how", [{"secret": SECRET}, {"share": True}], ids=["embedded", "shared"])
 def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
-    """New nodes that list one with data found no second cluster. With `join=`, their directories get its data."""
+    """New nodes whose `peers=` lists a node with data don't create a second cluster, and their errors say to use
+    `join=`. With `join=`, the same directory gets the data."""
     addresses = free_addresses(3)
     old, *new = addresses
     start(old, **how)["order"] = "paid"
     for address in new:
         with start(address, peers=addresses, **how) as d:
-            fails_with(d, f"{old} belongs to another cluster.* join={old} instead of peers=")
+            assert_fails_with(d, f"{old} belongs to another cluster.* join={old} instead of peers=")
             node_id = d.status().node_id
     d = start(new[-1], join=old, **how)
     assert d.get("order", linearizable=True) == "paid"
@@ -60,18 +61,20 @@ def test_new_peers_are_told_to_join(start: Start, how: dict[str, Any]) -> None:
 
 
 def test_a_typo_is_corrected(start: Start) -> None:
-    """The error names the members, and those of the peer that disagrees. The corrected list then works."""
+    """If `peers=` has a typo, the errors name the unreachable address, and the peer whose list of members differs. The
+    node works once the list is corrected."""
     a, b, c, typo = free_addresses(4)
     start(b, peers=[a, c])
     with start(a, peers=[b, typo]) as d:
-        fails_with(d, rf"{b} \(it belongs to another cluster, with the members .*{c}")
-        fails_with(d, rf"{typo} \(Connection refused")
+        assert_fails_with(d, rf"{b} \(it belongs to another cluster, with the members .*{c}")
+        assert_fails_with(d, rf"{typo} \(Connection refused")
     start(c, peers=[a, b])["key"] = "value"
     assert start(a, peers=[b, c]).get("key", linearizable=True) == "value"
 
 
 def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> None:
-    """That node process is still running when the corrected program starts."""
+    """If a program with `share=True` and a typo in `peers=` is killed, a corrected list takes effect in the next
+    program, even though the old node process is still running."""
     a, b, typo = free_addresses(3)
     opening = f"d = ReplicatedDict({str(tmp_path)!r}, address={a!r}, peers=[{typo!r}], share=True, timeout=60)"
     program = f"import os\nfrom replidict import ReplicatedDict\n{opening}\nd.status()\nos._exit(0)"
@@ -82,48 +85,54 @@ def test_a_correction_reaches_the_node_of_a_killed_program(tmp_path: Path) -> No
 
 
 def test_without_a_list_the_members_stay(start: Start, tmp_path: Path) -> None:
-    """The error names the directory and its members. A join that fails changes nothing."""
+    """A directory that was created with `peers=` keeps those members when it is opened without the list, even after a
+    failed join. The errors name the directory and the members."""
     own, peer = free_addresses(2)
     start(own, peers=[peer]).close()
     with pytest.raises(NotCommitted, match="could not join"):
         start(own, join=peer, timeout=0.1)
-    fails_with(start(own), f"directory {re.escape(str(tmp_path))}.* {peer} .*earlier start.*empty directory")
+    assert_fails_with(start(own), f"directory {re.escape(str(tmp_path))}.* {peer} .*earlier start.*empty directory")
 
 
 def test_a_timeout_says_who_has_left(start: Start) -> None:
-    """This is what the last of three short scripts sees. The error also says if `peers=` names other members."""
+    """When one of two voters is closed, the other's errors say that both must be open, and which one has left. They
+    also say if `peers=` names other members than the directory has."""
     a, b, other = free_addresses(3)
     nodes = [start(a, peers=[b]), start(b, peers=[a])]
     leader_of(nodes)
     wait_until(lambda: nodes[0].status().waiting_for is None, "it waits for nothing")
     nodes[1].close()
-    fails_with(nodes[0], rf"2 of the 2 voters must have the dict open at the same time.*{b} \(the connection ended")
+    assert_fails_with(
+        nodes[0], rf"2 of the 2 voters must have the dict open at the same time.*{b} \(the connection ended"
+    )
     nodes[0].close()
-    fails_with(start(a, peers=[other]), rf"the members .*{b}.* differ from peers= .*{other}")
+    assert_fails_with(start(a, peers=[other]), rf"the members .*{b}.* differ from peers= .*{other}")
 
 
 def test_a_secret_on_one_node_only(start: Start) -> None:
-    """The refusal reaches the callers on both nodes."""
+    """If only one of two nodes has a secret, the errors on both say that they need the same one."""
     addresses = free_addresses(2)
     nodes = [start(addresses[0], peers=addresses, secret=SECRET), start(addresses[1], peers=addresses)]
     for d in nodes:
-        fails_with(d, "the same tls= or secret=")
+        assert_fails_with(d, "the same tls= or secret=")
 
 
 def test_two_spellings_of_an_address(start: Start) -> None:
-    """The errors on both nodes show the other spelling, and `address=` can be corrected along with `peers=`."""
+    """If two nodes spell their addresses differently, the errors on each show the other spelling. `address=` can then
+    be corrected along with `peers=`."""
     addresses = free_addresses(2)
     by_name = [address.replace("127.0.0.1", "localhost") for address in addresses]
     first = start(addresses[0], peers=addresses)
     with start(by_name[1], peers=by_name) as second:
-        fails_with(first, f"{by_name[1]}.*spelled the same way")
-        fails_with(second, f"{addresses[0]}.*spelled the same way")
+        assert_fails_with(first, f"{by_name[1]}.*spelled the same way")
+        assert_fails_with(second, f"{addresses[0]}.*spelled the same way")
     start(addresses[1], peers=addresses)["key"] = "value"
 
 
 @pytest.mark.parametrize("how", [{}, {"share": True}], ids=["embedded", "shared"])
 def test_an_address_is_corrected_until_the_first_election(tmp_path: Path, start: Start, how: dict[str, Any]) -> None:
-    """The node gets a new id, because its directory may be a copy of another founder's."""
+    """A founder's `address=` can be changed before its first election, but not afterwards. The node gets a new id,
+    because its directory may be a copy of another founder's."""
     a, b, other = free_addresses(3)
     with ReplicatedDict[Any, Any](tmp_path / "b", address=a, peers=[a, b]) as d:
         old_id = d.status().node_id
@@ -145,7 +154,8 @@ def test_an_address_is_corrected_along_with_join(tmp_path: Path, start: Start) -
 
 
 def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
-    """Opened with an address, its error names the command, and what the other nodes need."""
+    """If a dict that was created without a network is opened with an address and peers, the error names the `recover`
+    command, and says that the other nodes need `join=`."""
     own, peer = free_addresses(2)
     ReplicatedDict(tmp_path).close()
     with pytest.raises(ValueError, match=f"without peers=.*join={own}.*replidict recover .* --address {own}$"):
@@ -154,7 +164,8 @@ def test_a_single_dict_is_shown_the_whole_way(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("has_address", [False, True])
 def test_a_refused_first_node_warns_of_the_others(tmp_path: Path, has_address: bool) -> None:
-    """It is down for peers that have the same list, so they may have founded a cluster."""
+    """If a node that created a cluster alone is opened with `peers=`, the error warns that peers with the same list may
+    have created a cluster of their own, and must be emptied."""
     addresses = free_addresses(3)
     own, *_ = addresses
     ReplicatedDict(tmp_path, address=own if has_address else None).close()
@@ -172,7 +183,8 @@ def test_the_wait_for_a_missing_founder_leaves_time_for_the_first_write(start: S
 
 
 def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Closing ends the question that is under way."""
+    """If a peer accepts the connection but never answers, `close` cancels the pending request to it instead of
+    waiting."""
     monkeypatch.setattr(peer_lists, "FIRST_WAIT", 3600.0)
     monkeypatch.setattr("replidict.client.rpc.SILENCE", 3600.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -185,7 +197,8 @@ def test_a_silent_peer_does_not_hold_up_closing(start: Start, monkeypatch: pytes
 
 @needs_linux("a file that can't be read")
 def test_a_founder_that_cannot_read_which_addresses_are_taken_does_not_start(tmp_path: Path) -> None:
-    """It would found a second cluster while the first is silent."""
+    """A founder refuses to start if it can't read its file of addresses that belong to another cluster. It might
+    otherwise create a second cluster while the first is silent."""
     own, other = free_addresses(2)
     (tmp_path / TAKEN).symlink_to("/proc/self/mem")
     with pytest.raises(StorageError, match="taken: can't be read"):

@@ -52,7 +52,8 @@ def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) 
 def test_a_short_command_may_change_every_page_of_a_full_disk(
     tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """SQLite needs room for each page that a transaction changes, even to delete. The node still goes on."""
+    """On a full disk, a node survives a single write that changes rows all over its database, although SQLite needs
+    room for each changed page, even to delete."""
     with small_disk(tmp_path / "disk", "32m"):
         with ReplicatedDict[str, bytes](tmp_path / "disk" / "n") as d:
             with suppress(DiskFull):

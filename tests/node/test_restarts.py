@@ -38,12 +38,14 @@ def path(tmp_path):
 
 
 def hours_counted(path):
+    """Open the dict, and return by how many hours the ttl of the key "long" has run down."""
     with ReplicatedDict(path) as d:
         return round(10 - d.ttl("long") / HOUR)
 
 
 def test_downtime_counts(path, shift_clock):
-    """What has expired meanwhile is gone at the very first read. Outages add up."""
+    """The time for which a node was closed counts towards ttls, so a key that has expired in the meantime is gone at
+    the first read. Several outages add up."""
     shift_clock(HOUR)
     with ReplicatedDict(path) as d:
         assert list(d) == ["long"]
@@ -53,14 +55,16 @@ def test_downtime_counts(path, shift_clock):
 
 @pytest.mark.parametrize("boot_id", ["another", None])
 def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
-    """With another boot id, or none, the clock may be that of another machine."""
+    """Downtime doesn't count towards ttls if the boot id has changed or is unknown, because the clock may be that of
+    another machine."""
     shift_clock(HOUR)
     monkeypatch.setattr(node_runner, "boot_id", lambda: boot_id)
     assert hours_counted(path) == 0
 
 
 def test_short_runs_add_up_without_a_boot_id(path, monkeypatch):
-    """The time for which a node was open counts, although it has logged no `Tick`. The time in between doesn't."""
+    """Without a boot id, the time for which a node was open counts towards ttls, even if the runs were too short to log
+    a `Tick`. The time between runs doesn't."""
     shift = 0
     monkeypatch.setattr(node_runner, "boot_id", lambda: None)
     monkeypatch.setattr(node_runner, "clock", lambda: operating_system.clock() + shift)
@@ -73,7 +77,8 @@ def test_short_runs_add_up_without_a_boot_id(path, monkeypatch):
 
 
 def test_nothing_counts_after_a_restore(path, shift_clock):
-    """That is so even if the old node's record finds its way into the new directory."""
+    """Downtime doesn't count towards the ttls of a restored dict, even if the old node's record of its last run is
+    copied into the new directory."""
     ReplicatedDict.restore(path.with_name("backup"), path.with_name("restored"))
     shutil.copy(path / last_run.NAME, path.with_name("restored"))
     shift_clock(HOUR)
@@ -82,7 +87,7 @@ def test_nothing_counts_after_a_restore(path, shift_clock):
 
 @pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data.replace(b'"offset":-', b'"offset": ')])
 def test_nothing_counts_if_the_record_is_damaged(path, shift_clock, damage):
-    """The node opens all the same."""
+    """If the record of the last run is damaged, the node still opens, and its downtime doesn't count towards ttls."""
     record = path / last_run.NAME
     record.write_bytes(damage(record.read_bytes()))
     shift_clock(HOUR)
@@ -91,7 +96,8 @@ def test_nothing_counts_if_the_record_is_damaged(path, shift_clock, damage):
 
 @pytest.mark.parametrize("replaced", [False, True])
 def test_a_directory_that_was_taken_away_is_left_alone(d, tmp_path, replaced):
-    """A running node neither writes into an emptied directory, nor over the record of another node."""
+    """If a running node's directory is emptied or replaced, the node neither recreates its record of the last run, nor
+    overwrites that of another node."""
     directory = tmp_path / "records"
     directory.mkdir()
     record = last_run.LastRun(node_of(d).store, directory, "boot", operating_system.clock)
@@ -114,7 +120,8 @@ def test_the_wall_clock_does_not_count(path, monkeypatch):
 
 @needs_linux("time namespaces")
 def test_a_time_namespace_has_a_boot_id_of_its_own():
-    """Processes share the id only if they share the boot clock."""
+    """`boot_id()` is the same in another process, but differs in another time namespace, which has its own
+    boot clock."""
     program = [sys.executable, "-c", "from replidict.runtime.operating_system import boot_id; print(boot_id())"]
     assert subprocess.check_output(program, text=True).strip() == operating_system.boot_id()
     unshare = ["unshare", "--user", "--map-root-user", "--time", "--boottime", str(HOUR), "--fork"]
@@ -139,8 +146,9 @@ os.kill(os.getpid(), 9)
 
 
 def test_the_leases_of_the_previous_process_end_at_once(tmp_path):
-    """After a kill -9, its keys and locks are gone, and a new job doesn't go to its waiting request. In a copy of the
-    directory they stay, because the process might still be running on the original."""
+    """When a dict is reopened after a kill -9, the dead process's leased keys and locks are gone, and a new job doesn't
+    go to its waiting request. In a copy of the directory they stay, because the process might still be running on the
+    original."""
     assert run(KILLED_WORKER, str(tmp_path / "d")).returncode == -9
     shutil.copytree(tmp_path / "d", tmp_path / "copy")
     with ReplicatedDict(tmp_path / "copy") as d:

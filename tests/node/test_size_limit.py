@@ -22,7 +22,8 @@ SMALL = Options(max_dict_bytes=10_000)
 
 @pytest.mark.parametrize("kind", ["own", "attached-part", "connected", "connected-none"])
 def test_a_full_dict_refuses_only_to_grow(tmp_path: Path, kind: str) -> None:
-    """Locks, overwrites and jobs go on, the status shows the size at once, and finishing a job makes room."""
+    """A full dict refuses only writes that make it larger. Locking, overwriting and taking jobs still work, the status
+    shows the size at once, and finishing a job makes room."""
     with alone(tmp_path, kind, options=SMALL) as d:
         jobs = d.queue("jobs/")
         jobs.put(b"x" * 4000)
@@ -43,14 +44,16 @@ def test_a_full_dict_refuses_only_to_grow(tmp_path: Path, kind: str) -> None:
 
 
 def test_a_split_update_says_how_far_it_got(tmp_path: Path) -> None:
-    """Its error stays `DictFull`, because calling it again would not help."""
+    """If an `update` is split into several writes and the dict fills up halfway, the `DictFull` error says how many
+    keys were written: here 4."""
     options = replace(SMALL, max_command_bytes=3000)
     with Dict(tmp_path, options=options) as d, pytest.raises(DictFull, match=r"; .*\b4\b"):
         d.update(dict.fromkeys("abcdef", b"x" * 2000))
 
 
 def test_a_dict_that_is_too_large_opens(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """It can shrink, and the log says that it is full. Opened with a higher limit, it grows again."""
+    """A dict that is larger than `max_dict_bytes` still opens, logs that it is full, and can shrink. Opened with a
+    higher limit, it can grow again."""
     with Dict(tmp_path) as d:
         d.update(dict.fromkeys("abc", b"x" * 10_000))
     with Dict(tmp_path, options=SMALL) as d:
@@ -65,7 +68,8 @@ def test_a_dict_that_is_too_large_opens(tmp_path: Path, caplog: pytest.LogCaptur
 
 
 def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """It warns again only after the dict has been clearly smaller."""
+    """The node logs a warning when the dict passes 80% of its limit. It warns again only after the dict has been
+    clearly smaller."""
     with Dict(tmp_path, options=SMALL) as d:
         for percent in (79, 81, 79, 82, 60, 83):
             d["a"] = b"x" * (percent * 100 - 260)
@@ -76,8 +80,9 @@ def test_the_log_warns_once_at_80_percent(tmp_path: Path, caplog: pytest.LogCapt
 
 
 def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That holds for memory and for explicit limits, and while the member is away. The limit follows when the member
-    is restarted, and when it is removed."""
+    """The cluster's size limit is the smallest of its members' limits, whether they come from memory or from
+    `max_dict_bytes`, and even while that member is down. It is updated when the member restarts with more memory, or is
+    removed."""
     addresses = free_addresses(3)
 
     def start(number: int, memory: int, most: int | None = None) -> Dict:
@@ -85,28 +90,30 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
         options = replace(QUICK, max_dict_bytes=most)
         return stack.enter_context(open_member(tmp_path, addresses, number, options=options))
 
-    def default(memory: int) -> int | None:
+    def default_limit(memory: int) -> int | None:
         return fitted(QUICK, memory * MiB, addresses[0]).max_dict_bytes
 
-    def expect(most: int | None) -> None:
-        wait_until(lambda: one.status().max_dict_bytes == two.status().max_dict_bytes == most, f"a limit of {most}")
+    def wait_for_limit(most: int | None) -> None:
+        wait_until(
+            lambda: first.status().max_dict_bytes == second.status().max_dict_bytes == most, f"a limit of {most}"
+        )
 
     with ExitStack() as stack:
-        one = start(0, 4000)
-        two = start(1, 4000, 10**9)
+        first = start(0, 4000)
+        second = start(1, 4000, 10**9)
         small = start(2, 500)
-        expect(default(500))
+        wait_for_limit(default_limit(500))
         small.close()
         small = start(2, 900)
-        expect(default(900))
+        wait_for_limit(default_limit(900))
         small.close()
-        two.close()
-        two = start(1, 4000, 10**9)
-        two["after an election"] = 1
-        one["after an election"] = 1
-        expect(default(900))
-        one.remove_peer(addresses[2])
-        expect(10**9)
+        second.close()
+        second = start(1, 4000, 10**9)
+        second["after an election"] = 1
+        first["after an election"] = 1
+        wait_for_limit(default_limit(900))
+        first.remove_peer(addresses[2])
+        wait_for_limit(10**9)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +121,7 @@ def test_the_smallest_member_sets_the_limit(tmp_path: Path, monkeypatch: pytest.
     [(128, 16, 16), (256, 46, 72), (512, 151, 235), (1024, 360, 560), (8192, 3585, 5577)],
 )
 def test_the_default_limit(memory: int, member: int, single: int) -> None:
-    """These are the figures in the documentation, in MiB."""
+    """The default size limits, in MiB, of a cluster member and of a single node are those in the documentation."""
     limits = [fitted(Options(), memory * MiB, address).max_dict_bytes or 0 for address in ("a:1", NO_NETWORK)]
     assert [limit // MiB for limit in limits] == [member, single]
 
@@ -123,8 +130,8 @@ def test_the_default_limit(memory: int, member: int, single: int) -> None:
 def test_the_history_gives_way_only_to_a_large_dict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chosen: int | None, filling: int, kept: bool
 ) -> None:
-    """With little memory and a small dict, a watch can still fall far behind. A program that has chosen `history_bytes`
-    keeps it."""
+    """With little memory, the in-memory history for watches shrinks only if the dict is large, and never if the program
+    has set `history_bytes`."""
     unit = MiB // 16
     monkeypatch.setattr(node_runner, "memory_limit", lambda: 128 * unit)
     options = replace(QUICK, max_dict_bytes=10**9, history_bytes=chosen * unit if chosen else Options.history_bytes)
@@ -138,7 +145,8 @@ def test_the_history_gives_way_only_to_a_large_dict(
 
 
 def test_no_write_precedes_the_limit(tmp_path: Path) -> None:
-    """The limits follow directly on the entry that raises the level, even if a write is waiting."""
+    """In a new cluster, the log entry that sets the size limit directly follows the one that raises the feature level,
+    even if a write is waiting."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0, options=SMALL, timeout=60) as d:
         waiting = d.submit("a", 1)

@@ -27,6 +27,7 @@ def app(url):
 
 
 def finish_part(app, index, result=None):
+    """Finish one part of the chord "chord", as a worker would. Its result is its index by default."""
     callback = app.signature("total", task_id="callback")
     request = Context(id=f"part-{index}", group="chord", group_index=index, chord=callback)
     app.backend.mark_as_done(request.id, index if result is None else result, request)
@@ -34,6 +35,7 @@ def finish_part(app, index, result=None):
 
 @contextmanager
 def running(task):
+    """Make Celery treat the block as the body of this running task."""
     task.push_request(called_directly=False)
     _task_stack.push(task)
     try:
@@ -43,7 +45,7 @@ def running(task):
         task.pop_request()
 
 
-def callbacks(app):
+def take_sent_arguments(app):
     """Take the tasks that were sent, and return the first argument of each."""
     with app.connection() as connection:
         messages = iter(lambda: connection.default_channel.basic_get("celery", no_ack=True), None)
@@ -51,7 +53,8 @@ def callbacks(app):
 
 
 def test_nothing_overwrites_a_success(node, app):
-    """Not even a worker that has stored the previous state does."""
+    """A task's successful result is not overwritten by a later failure, even from the worker that stored the task's
+    previous state. It expires after a day, or when it is forgotten."""
     other = copy.copy(app.backend)
     other.mark_as_started("task")
     app.backend.mark_as_done("task", 1)
@@ -63,7 +66,8 @@ def test_nothing_overwrites_a_success(node, app):
 
 
 def test_mget_returns_a_list_as_with_redis(app):
-    """Airflow's scheduler decodes its items."""
+    """The backend's `mget` returns a list with None for missing keys, as the Redis backend does. Airflow's scheduler
+    relies on that."""
     backend = app.backend
     backend.mark_as_done("b", 1)
     missing, found = backend.mget(map(backend.get_key_for_task, "ab"))
@@ -73,7 +77,8 @@ def test_mget_returns_a_list_as_with_redis(app):
 
 @pytest.mark.parametrize("watches_max", [0, 100])
 def test_get_is_woken_by_each_state(app, monkeypatch, watches_max):
-    """A group waits on a watch for each task or on one for all, and doesn't poll."""
+    """`GroupResult.get` sees each new state of its tasks without polling, whether it has one watch per task or one for
+    all."""
     monkeypatch.setattr(waiting, "WATCHES_MAX", watches_max)
     later = [("a", 3, "SUCCESS"), ("b", 2, "SUCCESS"), ("a", 1, "PROGRESS")]
     seen = []
@@ -90,7 +95,7 @@ def test_get_is_woken_by_each_state(app, monkeypatch, watches_max):
 
 
 def test_get_keeps_its_timeout(node, app):
-    """That includes nested groups, and a cluster that is down."""
+    """`get` raises `TimeoutError` when its timeout expires, also for nested groups, and when the cluster is down."""
     with pytest.raises(exceptions.TimeoutError):
         app.GroupResult("outer", [app.GroupResult("inner", [app.AsyncResult("a")])]).get(0.01)
     node.close()
@@ -99,7 +104,8 @@ def test_get_keeps_its_timeout(node, app):
 
 
 def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
-    """A wrong secret or a dict that is closed is reported at once."""
+    """The backend raises `ConnectionError` at once for errors that waiting can't fix: a wrong secret, or a closed
+    dict."""
     (tmp_path / "secret").write_text("another secret of a sufficient length")
     with pytest.raises(ConnectionError, match="secret"):
         app_for(url).AsyncResult("task").get(TIMEOUT)
@@ -109,7 +115,8 @@ def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
 
 
 def test_get_raises_the_error_of_the_failed_part(app):
-    """As with Redis, that comes before the callback's own `ChordError`."""
+    """If a part of a chord fails, `get` on the callback raises that part's error, not the callback's `ChordError`, as
+    with Redis."""
 
     def fail(meta):
         if meta["status"] == "STARTED":
@@ -122,25 +129,28 @@ def test_get_raises_the_error_of_the_failed_part(app):
 
 
 def test_a_failure_that_is_too_large_is_still_reported(app):
-    """The caller gets an error that names the option."""
+    """If a task's exception is too large to store, `get` still raises an error, which names `max_value_bytes`."""
     app.backend.mark_as_failure("task", ValueError("x" * 5 * 2**20))
     with pytest.raises(Exception, match="max_value_bytes"):
         app.AsyncResult("task").get(TIMEOUT)
 
 
 def test_a_chord_counts_each_part_once(node, token_url):
-    """The callback gets the results in the header's order, once, and the chord's keys are removed."""
+    """A chord's callback is sent once, with the results in the header's order, even if parts finish twice or out of
+    order. The chord's keys are then removed."""
     app = app_for(token_url)
     finish_part(app, 2)
     app.backend.set_chord_size("chord", 3)
     app.backend.set_chord_size("chord", 2)  # as Celery 5.6 does for a nested group
     for index in (2, 0, 0):
         finish_part(app, index)
-    assert callbacks(app) == []
+    assert take_sent_arguments(app) == []
     finish_part(app, 1, large := "x" * 3 * 2**20)
     assert not node.scan("celery/chords/")
+
+    # A part that finishes again afterwards sends no second callback, and leaves only keys that expire.
     finish_part(app, 1)
-    assert callbacks(app) == [[0, large, 2]]
+    assert take_sent_arguments(app) == [[0, large, 2]]
     assert all(each.ttl for _, each in node.scan("celery/chords/", versioned=True))
 
 
@@ -151,11 +161,11 @@ def test_a_chord_survives_the_worker_of_its_last_part(app, monkeypatch):
         patch.setattr(app.backend, "_send_callback", lambda *_: sys.exit())
         finish_part(app, 0)
     finish_part(app, 0)
-    assert callbacks(app) == [[0]]
+    assert take_sent_arguments(app) == [[0]]
 
 
 def test_a_failed_cleanup_does_not_repeat_the_callback(node, app, monkeypatch):
-    """The worker tries again to remove the chord, for instance with a new token."""
+    """If removing a finished chord's keys fails, the worker tries again without sending the callback a second time."""
 
     def refuse(*_):
         monkeypatch.undo()
@@ -164,12 +174,13 @@ def test_a_failed_cleanup_does_not_repeat_the_callback(node, app, monkeypatch):
     app.backend.set_chord_size("chord", 1)
     monkeypatch.setattr(ReplicatedDict, "delete_many", refuse)
     finish_part(app, 0)
-    assert callbacks(app) == [[0]] and not node.scan("celery/chords/")
+    assert take_sent_arguments(app) == [[0]] and not node.scan("celery/chords/")
 
 
 @pytest.mark.parametrize("node", [2**20], indirect=True)
 def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
-    """Chords finish after `delay` was refused. Retries and results fit even if a task has sent all that it can."""
+    """When a backlog has made `send_task` raise `DictFull`, chords still finish. Retries and results also fit, even
+    after a running task has sent all that it can."""
     app = app_for(token_url)
     large = "x" * 5000
 
@@ -182,19 +193,20 @@ def test_a_backlog_leaves_room_to_finish_tasks(node, token_url):
     flood()
     with running(app.tasks["total"]):
         finish_part(app, 0, large)
-        assert callbacks(app) == [[large]]
+        assert take_sent_arguments(app) == [[large]]
         flood()
         app.send_task("total", [large], retries=1)
         app.backend.mark_as_done("task", large)
     node.queue("celery/queues/backlog/").destroy()
     app.send_task("total", [1])
-    assert callbacks(app) == [large, 1]
+    assert take_sent_arguments(app) == [large, 1]
 
 
 @pytest.mark.parametrize("node", [2**20], indirect=True)
 @pytest.mark.parametrize("sender", ["program", "task"])
 def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
-    """That holds before any worker has set the quota. Chains continue when the results have filled it."""
+    """A backlog of tasks leaves enough room for the results to fill their quota, even if no worker has set that quota
+    yet. A running task can then still send the next one."""
     total = app.tasks["total"]
     large = "x" * 20_000
     with running(total) if sender == "task" else nullcontext(), pytest.raises(DictFull):
@@ -211,7 +223,8 @@ def test_a_backlog_leaves_room_for_the_quota_of_results(node, app, sender):
 @pytest.mark.parametrize("node", [2**20], indirect=True)
 @pytest.mark.parametrize("share", [0.67, 0.91])
 def test_a_short_backlog_needs_little_room(node, app, share):
-    """A dict that is mostly full of other data takes tasks, until they would not fit with their results."""
+    """A dict that is mostly full of other data still accepts some tasks, and has room for the results of all that it
+    accepted."""
     node["other"] = bytes(int(share * 2**20))
     with pytest.raises(DictFull):
         for _ in range(500):
@@ -223,7 +236,8 @@ def test_a_short_backlog_needs_little_room(node, app, share):
 
 
 def test_details_that_do_not_fit_are_left_out(url, caplog):
-    """Celery lists each task that a task has sent, and with `result_extended` its arguments."""
+    """If a result would be too large with the task's children and arguments, it is stored without them, and the log
+    says so."""
     app = app_for(f"{url}&max_value_bytes=4KiB", result_extended=True)
     request = Context(args=["x" * 5000])
     request.children.extend(app.AsyncResult(f"mail-{number}") for number in range(500))
@@ -233,7 +247,8 @@ def test_details_that_do_not_fit_are_left_out(url, caplog):
 
 
 def test_the_results_of_a_chord_may_exceed_a_value(node, token_url):
-    """So may the callback's retry. The pieces stay until their message is acknowledged or purged."""
+    """A chord's callback, and its retry, may be larger than `max_value_bytes`: the message is stored in pieces. The
+    pieces are removed when it is acknowledged or purged."""
     app = app_for(f"{token_url}&max_value_bytes=4KiB")
     results = [letter * 3000 for letter in "abcd"]
     app.backend.set_chord_size("chord", 4)
@@ -252,7 +267,8 @@ def test_the_results_of_a_chord_may_exceed_a_value(node, token_url):
 
 
 def test_a_message_without_its_pieces_fails_its_task(node, url):
-    """Celery fails a task whose name it doesn't know. Earlier releases get the same message."""
+    """If a piece of a large message is missing, the worker gets a message whose task name explains that, and the other
+    pieces are removed. Celery fails a task whose name it doesn't know."""
     app = app_for(f"{url}&max_value_bytes=4KiB")
     with running(app.tasks["total"]):
         app.send_task("total", ["x" * 5000], task_id="large")
@@ -264,7 +280,7 @@ def test_a_message_without_its_pieces_fails_its_task(node, url):
 
 
 def test_a_slow_chord_keeps_its_first_parts(node, app):
-    """A new part renews keys that are about to expire."""
+    """When a part of a chord finishes, it renews the ttl of the chord's keys that are about to expire."""
     app.backend.set_chord_size("chord", 3)
     finish_part(app, 0)
     for key, _ in node.scan("celery/chords/"):
@@ -275,7 +291,8 @@ def test_a_slow_chord_keeps_its_first_parts(node, app):
 
 @pytest.mark.parametrize("node", [LIMIT], indirect=True)
 def test_unread_results_stop_neither_tasks_nor_chords(node, app, caplog):
-    """They are evicted from a quarter of the dict, with one warning. Parts of chords and saved groups stay."""
+    """Results are limited to a quarter of the dict, and old ones are evicted with one warning. The parts of unfinished
+    chords and saved groups are kept."""
     parts = [app.AsyncResult("part-0"), app.GroupResult("inner", [app.AsyncResult("part-1")])]
     app.backend.apply_chord(("chord", parts), None)
     app.backend.set_chord_size("chord", 2)
@@ -288,11 +305,12 @@ def test_unread_results_stop_neither_tasks_nor_chords(node, app, caplog):
     ]
     assert parts[0].state == "PENDING" and caplog.text.count("results now last only about") == 1
     finish_part(app, 1)
-    assert callbacks(app) == [[0, [1]]] and app.GroupResult.restore("inner") == parts[1]
+    assert take_sent_arguments(app) == [[0, [1]]] and app.GroupResult.restore("inner") == parts[1]
 
 
 def test_who_sets_the_quota(node, url, token_url, caplog):
-    """A token only warns, once. The default keeps a quota that is set, and the URL's `max_bytes` replaces it."""
+    """A backend with a token can't set the quota for results, so it warns once. Without a token, it keeps an existing
+    quota, unless the URL has `max_bytes`."""
     for task in "ab":
         app_for(token_url).backend.mark_as_done(task, 1)
     assert caplog.text.count("replidict quota set celery/results/") == 1

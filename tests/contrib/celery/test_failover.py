@@ -38,7 +38,8 @@ def start_chord(shop, parts):
 
 
 def test_a_change_of_leader_repeats_no_task(nodes, tmp_path):
-    """Tasks are sent, run and awaited while the leader is killed."""
+    """If the leader is killed while tasks are sent, run and awaited, every task runs exactly once, and all results
+    arrive."""
     with shop_on(nodes, tmp_path, "&ttl=60&timeout=60") as shop:
         shop.worker("a", "--without-mingle")
         result = start_chord(shop, 100)
@@ -52,7 +53,8 @@ def test_a_change_of_leader_repeats_no_task(nodes, tmp_path):
 
 
 def test_the_tasks_of_a_killed_worker_run_again(nodes, tmp_path):
-    """Their chord finishes, and the dead worker's listener goes away."""
+    """If a worker is killed, another one runs its tasks, and their chord finishes. The dead worker's listener key is
+    removed."""
     with shop_on(nodes, tmp_path, "&timeout=60") as shop:
         victim = shop.worker("a", "--without-mingle")
         result = start_chord(shop, 10)
@@ -66,7 +68,8 @@ def test_the_tasks_of_a_killed_worker_run_again(nodes, tmp_path):
 
 
 def test_workers_carry_on_after_an_outage(nodes, tmp_path):
-    """The outage outlasts their leases. No task is lost, and none that is due later runs twice."""
+    """After an outage that outlasts their leases, the workers continue. No task is lost, and none that is due later
+    runs twice."""
     pools = ["prefork", "gevent"]
     with shop_on(nodes, tmp_path, "" if OUTAGE else "&timeout=60") as shop:
         for pool in pools:

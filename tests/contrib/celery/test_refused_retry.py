@@ -21,8 +21,9 @@ pytestmark = pytest.mark.slow
     ],
 )
 def test_a_refused_retry_fails_the_task(node, url, tmp_path, monkeypatch, version, handling, options, state):
-    """Its errback is sent, too, even if the pool has one connection. Neither happens if the task catches the error, or
-    if Celery's worker will do it."""
+    """Before Celery 5.7, a task whose retry is too large to send is marked as failed, and its errback is sent, even if
+    the pool has one connection. Neither happens if the task catches or requeues the error, or if Celery handles it
+    itself."""
     monkeypatch.setattr(worker, "version_info", version)
     with shop_at(tmp_path, url) as shop:
         shop.app.conf.broker_pool_limit = 1

@@ -27,18 +27,20 @@ def reply_name():
     return str(uuid.uuid3(uuid.uuid4(), "thread"))
 
 
-def finished(app, value):
+def send_and_finish(app, value):
+    """Send a task, store `value` as its result as a worker would, and return its `AsyncResult`."""
     result = app.send_task("total")
     app.backend.store_result(result.id, value, "SUCCESS", request=Context(reply_to=app.thread_oid))
     return result
 
 
 def test_a_caller_holds_nothing_after_get(node, app):
-    """It has no thread, and no request that would hide the next result from `ready`."""
+    """With the `rpc://` backend, `get` leaves no prefetcher thread behind, and no pending request that would take the
+    next result before `ready` can see it."""
     before = set(threading.enumerate())
-    first = finished(app, 1)
+    first = send_and_finish(app, 1)
     assert first.get(TIMEOUT, interval=0.0001) == 1
-    second = finished(app, 2)
+    second = send_and_finish(app, 2)
     wait_until(second.ready, "the result is seen")
     assert second.get(TIMEOUT) == 2
     wait_until(
@@ -47,12 +49,15 @@ def test_a_caller_holds_nothing_after_get(node, app):
 
 
 def test_abandoned_queues_expire(node, app):
-    """The next new caller removes them with their unread results, and leaves other queues alone."""
-    finished(app, 1)
+    """When a new caller declares its reply queue, it removes expired reply queues along with their unread results.
+    Other queues are left alone."""
+    send_and_finish(app, 1)
     queue = f"celery/queues/{app.thread_oid}/"
     with app.connection() as connection:
         Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
         assert queue in node.queues()
+
+        # Move the deadline of this caller's queue into the past.
         node[f"celery/reply-queues/{app.thread_oid}"] -= 2 * 86_400 + 60
         Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
     assert list(node.queues()) == ["celery/queues/celery/"]
@@ -60,14 +65,15 @@ def test_abandoned_queues_expire(node, app):
 
 @pytest.mark.parametrize("wrong_by", [30 * 86_400, -1.7e9])
 def test_a_sender_with_a_wrong_clock_costs_no_results(app, monkeypatch, wrong_by):
-    """A clock that is ahead doesn't remove the queues of others, and a queue from 1970 is not removed by them."""
+    """No result is lost if a caller's clock is a month ahead, or set to 1970: reply queues are not removed because of a
+    wrong clock."""
 
-    def by_clock(off):
+    def shift_clock(off):
         monkeypatch.setattr(reply_queues, "time", SimpleNamespace(time=lambda: time.time() + off))
 
-    by_clock(min(wrong_by, 0))
-    result = finished(app, 1)
-    by_clock(max(wrong_by, 0))
+    shift_clock(min(wrong_by, 0))
+    result = send_and_finish(app, 1)
+    shift_clock(max(wrong_by, 0))
     with app.connection() as connection:
         for _ in range(1 if wrong_by > 0 else 2):
             Queue(reply_name(), auto_delete=True, expires=60)(connection).declare()
@@ -76,7 +82,8 @@ def test_a_sender_with_a_wrong_clock_costs_no_results(app, monkeypatch, wrong_by
 
 @pytest.mark.parametrize("is_bound", [False, True])
 def test_a_similar_queue_of_the_program_never_expires(node, app, is_bound):
-    """A worker may have a queue of its own with a UUID as its name. Its tasks must not be deleted."""
+    """A program's own queue is not registered for expiry just because it looks like a reply queue, with a UUID as its
+    name. Its tasks must not be deleted."""
     name, exchange = (reply_name(), Exchange("own")) if is_bound else (str(uuid.uuid4()), None)
     with app.connection() as connection:
         Queue(name, exchange, auto_delete=True, expires=60)(connection).declare()
@@ -84,7 +91,8 @@ def test_a_similar_queue_of_the_program_never_expires(node, app, is_bound):
 
 
 def test_a_new_caller_checks_only_some_of_the_others(node, app, monkeypatch):
-    """A server that forks for each request leaves thousands of them."""
+    """A new caller removes at most `CHECKED_MAX` expired reply queues. A server that forks for each request leaves
+    thousands of them."""
     monkeypatch.setattr(reply_queues, "CHECKED_MAX", 2)
     node.update({f"celery/reply-queues/{reply_name()}": 0 for _ in range(5)})
     app.send_task("total")
@@ -93,12 +101,13 @@ def test_a_new_caller_checks_only_some_of_the_others(node, app, monkeypatch):
 
 @pytest.mark.parametrize("expires", [86_400, None])
 def test_old_reply_queues_make_room_for_new_ones(node, token_url, monkeypatch, caplog, expires):
-    """Empty queues go first. The first sender still gets a result after its queue has been evicted."""
+    """When a token has too many queues, empty reply queues are evicted before those with unread results. A caller whose
+    queue was evicted still gets its next result."""
     monkeypatch.setattr(guard, "SERIES_MAX", 4)
     apps = [app_for(token_url, result_backend="rpc://", result_expires=expires) for _ in range(6)]
-    unread = finished(apps[0], "late")
+    unread = send_and_finish(apps[0], "late")
     for app in apps[1:]:
-        assert finished(app, 1).get(TIMEOUT) == 1
+        assert send_and_finish(app, 1).get(TIMEOUT) == 1
     assert unread.get(TIMEOUT) == "late" and "were dropped" not in caplog.text
     assert f"celery/queues/{apps[1].thread_oid}/" not in node.queues()
     waiting = apps[1].send_task("total")
@@ -112,9 +121,10 @@ def test_old_reply_queues_make_room_for_new_ones(node, token_url, monkeypatch, c
 
 
 def test_unread_results_make_room_too(token_url, monkeypatch, caplog):
-    """Many senders never read theirs."""
+    """If all reply queues have unread results, the oldest one is evicted to make room for a new one, and the log says
+    so."""
     monkeypatch.setattr(guard, "SERIES_MAX", 3)
-    results = [finished(app_for(token_url, result_backend="rpc://"), number) for number in range(3)]
+    results = [send_and_finish(app_for(token_url, result_backend="rpc://"), number) for number in range(3)]
     assert [each.get(TIMEOUT) for each in results[1:]] == [1, 2]
     assert "1 unread results of rpc:// were dropped" in caplog.text
 
@@ -129,8 +139,9 @@ def test_too_many_queues_are_no_outage(token_url, monkeypatch):
 
 
 def test_a_reply_may_exceed_a_value(node, token_url, monkeypatch):
-    """It lists all the tasks that its task has sent."""
+    """With the `rpc://` backend, a result may be larger than `max_value_bytes`. Its pieces are removed once it has been
+    read."""
     monkeypatch.setattr(chunks, "is_in_task", lambda: True)
     app = app_for(f"{token_url}&max_value_bytes=4KiB", result_backend="rpc://")
-    assert finished(app, "x" * 10_000).get(TIMEOUT) == "x" * 10_000
+    assert send_and_finish(app, "x" * 10_000).get(TIMEOUT) == "x" * 10_000
     assert not node.scan("celery/pieces/")

@@ -26,7 +26,7 @@ CHOSEN = (
 
 
 def test_the_mixins_of_kombu(tmp_path):
-    """All that kombu runs with Redis pass."""
+    """kombu's own integration tests, the ones that it runs with Redis, pass with this transport."""
     skip_without_namespaces()
     shutil.copy(Path(__file__).with_name("kombu_suite.py"), tmp_path / "test_suite.py")
     variables = {"PYTHONPATH": f"{folder_with_tests_of('kombu')}:{ROOT}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -48,7 +48,8 @@ def test_the_mixins_of_kombu(tmp_path):
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="Celery's tests keep their notes in redis-server")
 def test_the_canvas_tests_of_celery(tmp_path):
-    """That includes those that skip every backend but Redis."""
+    """A selection of Celery's own canvas tests passes with this backend, including those that normally run only with
+    Redis."""
     skip_without_namespaces()
     found = list(outcomes("replidict", tmp_path, "-k", CHOSEN, timeout=500).values())
     assert "failed" not in found and found.count("passed") >= 15, (tmp_path / "log").read_text()

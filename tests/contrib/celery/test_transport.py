@@ -42,6 +42,8 @@ def connection(token_url):
 
 
 class Receiver:
+    """A consumer of some queues that collects its messages in `messages`."""
+
     def __init__(self, connection, *queues, **options):
         self.connection = connection
         self.messages = []
@@ -82,7 +84,8 @@ def waiting_requests(node):
 
 
 def test_queues_share_one_limit_and_take_turns(node, connection):
-    """A backlog in one queue doesn't starve another, and the limit can change at run time."""
+    """A consumer of several queues takes from them in turn, so that a backlog in one doesn't starve another. They share
+    one prefetch limit, which can change at run time."""
     send(connection, "a", *"aaaaaa")
     send(connection, "b", *"bbbbbb")
     receiver = Receiver(connection, "a", "idle", "b", prefetch_count=1)
@@ -112,7 +115,8 @@ def test_priorities_hold_across_queues(url, strategy, priorities, order):
 
 
 def test_an_urgent_message_is_found_in_an_outranked_queue(connection, monkeypatch):
-    """It doesn't wait for the backlog of the other queue."""
+    """An urgent message is delivered next, even if it arrives in a queue whose other messages rank below the backlog of
+    another queue."""
     monkeypatch.setattr(prefetch, "PROBE_EVERY", 0)
     send(connection, "a", *"aaaa", priority=5)
     send(connection, "b", *"bb", priority=9)
@@ -124,22 +128,23 @@ def test_an_urgent_message_is_found_in_an_outranked_queue(connection, monkeypatc
 
 
 def test_an_emptied_queue_outranks_no_other(node, connection):
-    """A worker gives an urgent message back for lack of room, and another worker gets it."""
+    """A worker gives an urgent message back for lack of room, and another worker gets it. The first worker must then
+    take messages from its other queue, instead of waiting for the emptied urgent one."""
     send(connection, "urgent", 1)
     receiver = Receiver(connection, "urgent", "bulk", prefetch_count=8)
     first = receiver.next()
-    own = connection.default_channel
+    channel = connection.default_channel
     receiver.run_until(lambda: waiting_requests(node) == 2)
     with connection.clone() as other:
         rival = Receiver(other, "urgent")
         rival.run_until(lambda: waiting_requests(node) == 3)
         send(connection, "urgent", 2)
         wait_until(
-            lambda: own.step() and waiting_requests(node) == 3, "it has that message, and waits behind its rival"
+            lambda: channel.step() and waiting_requests(node) == 3, "it has that message, and waits behind its rival"
         )
         connection.transport.site.open().barrier()
         receiver.consumer.qos(prefetch_count=1)
-        own._prefetcher._send_soon()
+        channel._prefetcher._send_soon()
         assert rival.next().payload == 2
         first.ack()
         send(connection, "bulk", 3, priority=9)
@@ -148,7 +153,8 @@ def test_an_emptied_queue_outranks_no_other(node, connection):
 
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_an_acknowledgement_is_sent_at_once(node, connection, monkeypatch, is_repeated):
-    """The task may be about to crash its worker. One that is repeated doesn't wait even among many quick tasks."""
+    """An acknowledgement is sent at once, because the task may be about to crash its worker. For a redelivered message,
+    that holds even among quick tasks, whose acknowledgements are otherwise batched."""
     monkeypatch.setattr(prefetch.Prefetcher, "_send_regularly", lambda _: None)
     monkeypatch.setattr(prefetch, "QUICK_SECONDS", inf if is_repeated else 0.1)
     send(connection, "a", 1)
@@ -161,7 +167,8 @@ def test_an_acknowledgement_is_sent_at_once(node, connection, monkeypatch, is_re
 
 
 def test_a_busy_worker_passes_on_what_it_has_no_room_for(node, connection):
-    """This happens even while its loop is blocked, and doesn't count as a delivery."""
+    """If a worker at its prefetch limit is handed a message, it passes it on to another worker, even while its loop is
+    blocked. The message is not marked as redelivered."""
     busy = Receiver(connection, "a", "b", prefetch_count=1)
     busy.run_until(lambda: waiting_requests(node) == 2)
     send(connection, "a", 1)
@@ -196,7 +203,8 @@ def test_a_backlog_is_drained_in_batches(node, connection, monkeypatch):
 
 
 def test_a_single_backlog_needs_no_comparison_of_priorities(node, connection):
-    """Reading the priority of every message would slow down each worker that has a second queue."""
+    """If only one of a worker's queues has messages, the worker doesn't read the priority of every message, which would
+    slow it down."""
     send(connection, "a", *range(100))
     with patch.object(connection.default_channel, "_priority_of", return_value=0) as priority_of:
         receiver = Receiver(connection, "idle", "a")
@@ -205,7 +213,8 @@ def test_a_single_backlog_needs_no_comparison_of_priorities(node, connection):
 
 
 def test_closing_gives_messages_back(node, connection):
-    """Acknowledgements are sent first, and no message is copied."""
+    """Closing a connection sends its acknowledgements, and puts its other messages back into the queue under their old
+    numbers. They are then marked as redelivered."""
     send(connection, "a", 1, 2, 3)
     with connection.clone() as other:
         receiver = Receiver(other, "a")
@@ -220,16 +229,22 @@ def test_closing_gives_messages_back(node, connection):
 
 
 def test_purging_leaves_what_workers_have(node, connection):
-    """The length of a queue doesn't count those messages either."""
+    """A message that a worker holds is neither purged nor counted in the queue's length."""
     send(connection, "a", 1, 2, 3)
     Receiver(connection, "a", prefetch_count=1).next()
-    own = connection.default_channel
-    assert own.client.llen("a") == own.queue_declare("a", passive=True).message_count == own.queue_purge("a") == 2
+    channel = connection.default_channel
+    assert (
+        channel.client.llen("a")
+        == channel.queue_declare("a", passive=True).message_count
+        == channel.queue_purge("a")
+        == 2
+    )
     assert counts(node, "a") == (0, 0, 1, 0)
 
 
 def test_purging_removes_a_task_that_keeps_crashing_workers(node, connection):
-    """Such a task spends most of its time in its backoff."""
+    """`queue_purge` also removes a delayed job. A task that keeps crashing workers is delayed most of the time, by its
+    backoff."""
     send(connection, "a", 1)
     jobs = node.queue("celery/queues/a/")
     jobs.put(jobs.scan()[0].value, delay=3600)
@@ -237,16 +252,21 @@ def test_purging_removes_a_task_that_keeps_crashing_workers(node, connection):
 
 
 def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection):
-    """Celery then drops the tasks that it holds. A cancelled job doesn't cost it the others."""
+    """If a worker's lease ends while it holds messages, it gets a connection error, so that Celery drops those tasks.
+    There is no error if it holds none, or if just one job is cancelled."""
     receiver = Receiver(connection, "a")
     copy = copy_of(connection.transport.site.open())
     receiver.run_until(lambda: waiting_requests(node) == 1)
+
+    # The lease ends while the worker holds no message.
     copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
     send(connection, "a", 1)
     assert receiver.next().payload == 1
     node.queue("celery/queues/a/").cancel(1)
     send(connection, "a", 2)
     assert receiver.next().payload == 2
+
+    # The lease ends while it holds one.
     copy.call(lambda: (copy.leases.elapse(600), copy.leases.end_overdue())).result()
     with pytest.raises(connection.connection_errors, match="lost the jobs"):
         receiver.next()
@@ -254,8 +274,9 @@ def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection)
 
 @pytest.mark.parametrize("loss", ["unnoticed", "noticed", "closed", "cancelled", "outage"])
 def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection, monkeypatch, loss):
-    """A task that blocks its worker for longer than the ttl would otherwise run for ever. But a task that Celery has
-    cancelled must run again, and so must one whose result an outage may have cost."""
+    """An acknowledgement that comes after the worker's lease has ended still removes the task, or a task that blocks
+    its worker would run forever. But the task runs again if Celery has cancelled it, or if an outage may have lost its
+    result."""
     monkeypatch.setattr(leases, "blame_pause", lambda *_: None if loss == "outage" else "of a pause")
     app = app_for(token_url, worker_cancel_long_running_tasks_on_connection_loss=loss == "cancelled")
     consumer = Mock(app=app, connection=connection)
@@ -280,7 +301,8 @@ def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection,
 
 
 def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
-    """A cache that needs a larger copy replaces the process's dict, but the old one stays open for its consumer."""
+    """If a cache in the same process replaces the shared dict with one that has a copy, the old dict stays open until
+    its consumer has acknowledged its message and closed."""
     monkeypatch.setattr(opened, "GRACE", 0.001)
     with Connection(url) as connection:
         send(connection, "a", 1)
@@ -296,7 +318,8 @@ def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
 
 
 def test_a_foreign_job_is_set_aside(node, connection):
-    """It would otherwise crash one worker after the other."""
+    """A job in a Celery queue that is not a valid message is marked as failed and skipped. It would otherwise crash one
+    worker after another."""
     for value in ({"a": 1}, "text", "[]", '{"properties": {"body_encoding": "other"}, "body": "x"}'):
         node.queue("celery/queues/a/").put(value)
     send(connection, "a", 1)
@@ -306,7 +329,8 @@ def test_a_foreign_job_is_set_aside(node, connection):
 
 @pytest.mark.parametrize(("limit", "zone"), [("HELD_MAX", UTC), ("HELD_MAX", None), ("HELD_BY_ALL_MAX", UTC)])
 def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, limit, zone):
-    """Beyond a number, they wait in the queue. They are no backlog there, and are not purged."""
+    """Workers hold only a limited number of tasks with an ETA. The others are delayed in the queue, where they are
+    neither counted nor purged."""
     monkeypatch.setattr(etas, limit, 2)
     monkeypatch.setattr(etas, "COUNT_WITHIN", TIMEOUT)
     send(connection, "other", 1, 2)
@@ -319,15 +343,16 @@ def test_tasks_with_an_eta_do_not_use_up_a_token(node, connection, monkeypatch, 
         receiver = Receiver(connection, "a")
         assert list(iter(lambda: receiver.next().payload, "now")) == held
     wait_until(lambda: counts(node, "a").delayed == 5 - len(held), "the others are delayed")
-    own = connection.default_channel
-    assert own.queue_declare("a").message_count == own.queue_purge("a") == 0
-    own.queue_delete("a", if_empty=True)
+    channel = connection.default_channel
+    assert channel.queue_declare("a").message_count == channel.queue_purge("a") == 0
+    channel.queue_delete("a", if_empty=True)
     assert counts(node, "a").delayed == 5 - len(held)
 
 
 @pytest.mark.parametrize(("protocol", "year"), [(1, 2100), (2, 9999)])
 def test_unusual_etas_wait_in_the_queue_too(node, token_url, connection, monkeypatch, protocol, year):
-    """Celery's first protocol has the ETA in the body."""
+    """A task with an ETA is also delayed in the queue if it uses Celery's first protocol, which has the ETA in the
+    body, or if the ETA is in the year 9999."""
     monkeypatch.setattr(etas, "HELD_MAX", 0)
     app_for(token_url, task_protocol=protocol).send_task("note", eta=datetime(year, 1, 1, tzinfo=UTC))
     send(connection, "celery", "now")
@@ -336,7 +361,7 @@ def test_unusual_etas_wait_in_the_queue_too(node, token_url, connection, monkeyp
 
 
 def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, caplog):
-    """It goes on once it has finished some jobs."""
+    """A worker whose token may hold no more jobs logs that and pauses. It continues once it has acknowledged one."""
     monkeypatch.setattr(locks, "REQUESTS_MAX", 2)
     monkeypatch.setattr(prefetch, "PAUSE", 0.01)
     send(connection, "a", 1, 2, 3)
@@ -348,7 +373,8 @@ def test_the_limit_of_a_token_only_pauses_a_worker(connection, monkeypatch, capl
 
 @pytest.mark.parametrize("is_in_task", [False, True])
 def test_an_unknown_outcome_does_not_double_a_task(node, url, monkeypatch, is_in_task):
-    """Neither Celery nor a running task sends it again, and the error says that it may run."""
+    """If the outcome of sending a task is unknown, neither Celery nor a running task sends it again. The error says
+    that the task may have been queued."""
 
     def put(*args, **kwargs):
         monkeypatch.undo()
@@ -365,7 +391,8 @@ def test_an_unknown_outcome_does_not_double_a_task(node, url, monkeypatch, is_in
 
 
 def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, connection, monkeypatch):
-    """The error says which queues have the message."""
+    """If a message reaches one of two bound queues and then fails, it is not retried. The error says which queue has
+    it."""
     queues = [Queue(name, Exchange("orders", "topic"), "#") for name in "ab"]
 
     def put(*args, **kwargs):
@@ -381,7 +408,8 @@ def test_a_failure_in_one_queue_does_not_double_a_message_in_another(node, conne
 
 @pytest.mark.parametrize("command", ["revoke", "ping", "purge"])
 def test_control_calls_end_in_an_outage(url, monkeypatch, command):
-    """They take two timeouts at most, although kombu would retry them for ever. The waits are simulated."""
+    """During an outage, control commands fail after at most two timeouts, although kombu would retry them forever. The
+    waits are simulated."""
     control = app_for(url).control
     call = partial(control.revoke, "task") if command == "revoke" else getattr(control, command)
     waits = []
@@ -400,7 +428,8 @@ def test_control_calls_end_in_an_outage(url, monkeypatch, command):
 
 @pytest.mark.parametrize(("in_task", "error"), [(False, ConnectionError), (True, OperationalError)])
 def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypatch, in_task, error):
-    """It would die of any other error. But a task that runs within its loop must not retry for ever."""
+    """If a starting worker can't send its greeting, it gets a `ConnectionError`, because any other error would end it.
+    A task that runs in the worker's loop gets an `OperationalError`, so that it doesn't retry forever."""
     monkeypatch.setattr("replidict.contrib.celery.channel.is_in_task", lambda: in_task)
     consumer = Mock(start=partial(send, connection, "", "hello", exchange="celery.pidbox"))
     ConsumerStep(consumer)
@@ -412,7 +441,7 @@ def test_a_worker_gets_a_connection_error_for_its_greeting(connection, monkeypat
 
 @pytest.mark.parametrize("backend", [None, "rpc://"])
 def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
-    """With the default timeout, `delay()` thus ends within 25 seconds of an outage. The waits are simulated."""
+    """During an outage, all attempts to send one task take at most two timeouts together. The waits are simulated."""
     app = app_for(url, result_backend=backend)
     waits = []
     app.send_task("note")
@@ -432,7 +461,8 @@ def test_all_attempts_to_send_share_the_time_of_two(url, monkeypatch, backend):
 @pytest.mark.parametrize("backend", [None, "rpc://"])
 @pytest.mark.parametrize("error", [NotCommitted, OutcomeUnknown])
 def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch, backend, error):
-    """Otherwise the waits of threads that queue up for Celery's connections would add up."""
+    """Once an outage is known, only one sender waits for it to end, and the others fail at once. Otherwise the waits of
+    threads that queue for Celery's connections would add up."""
     app = app_for(url, result_backend=backend, task_publish_retry=False, broker_connection_timeout=0.01)
     clock = Mock()
     is_waiting = threading.Event()
@@ -474,7 +504,8 @@ def test_only_one_sender_waits_for_a_known_outage_to_end(node, url, monkeypatch,
 
 
 def test_broadcasts_leave_nothing_behind(node, connection):
-    """Each listener gets each message, whatever its size. Without a listener, nothing is written."""
+    """Each listener gets each broadcast, whatever its size, and no key is left afterwards. Without a listener, nothing
+    is written."""
     bodies = [1, 1, "abc" * 2**19 * 3, 2]
     with connection.clone() as one, connection.clone() as other:
         receivers = [Receiver(each, Broadcast("news"), no_ack=True) for each in (one, other)]
@@ -488,7 +519,7 @@ def test_broadcasts_leave_nothing_behind(node, connection):
 
 @pytest.mark.parametrize("open_dict", ["own", "connected-none"], indirect=True)
 def test_a_slow_listener_carries_on(open_dict):
-    """It learns that it has missed broadcasts, and gets the later ones."""
+    """A listener that falls too far behind gets `HistoryLost` once, and then receives the most recent broadcasts."""
     with open_dict(options=Options(history_entries=4)) as d, closing(NewValues(d, "news", lambda: None)) as values:
         for number in range(20):
             announce(d, "news", number, wait=True)
@@ -499,7 +530,8 @@ def test_a_slow_listener_carries_on(open_dict):
 
 
 def test_a_new_token_is_picked_up(node, connection, tmp_path):
-    """A consumer gets a connection error, after which Celery connects again."""
+    """If the token file is replaced and the old token is revoked, a consumer gets a connection error. New connections
+    use the new token."""
     receiver = Receiver(connection, "a")
     (tmp_path / "token").write_text(node.create_token("new", write="celery/"))
     node.revoke_token("celery")
@@ -511,7 +543,8 @@ def test_a_new_token_is_picked_up(node, connection, tmp_path):
 
 
 def test_a_topic_reaches_queues_that_others_have_bound(node, connection):
-    """The sender need not declare the exchange. Deleting the queue removes its binding."""
+    """A message to a topic exchange reaches a matching queue that another connection has bound, even if the sender has
+    not declared the exchange. Deleting the queue removes its binding."""
     queue = Queue("a/b", Exchange("orders", "topic"), "eu.#")(connection)
     queue.declare()
     with connection.clone() as other:
@@ -523,7 +556,8 @@ def test_a_topic_reaches_queues_that_others_have_bound(node, connection):
 
 
 def test_errors_say_what_to_do(connection, token_url):
-    """None of these is retried."""
+    """A message that is too large, a token without the right prefix, and a wrong URL each raise an error that says what
+    to do, instead of being retried."""
     with pytest.raises(EncodeError, match="max_value_bytes on all nodes and in both URLs"):
         send(connection, "a", "x" * 5 * 2**20, retry=True)
     with Connection(f"{token_url}&prefix=other/") as other, pytest.raises(AccessDenied, match="write access to other/"):
@@ -539,14 +573,15 @@ def test_errors_say_what_to_do(connection, token_url):
 
 
 def test_credentials_are_not_shown():
-    """Celery prints both URLs when a worker starts."""
+    """`as_uri` hides the secret in the URLs of the broker and the backend, which Celery prints when a worker starts."""
     app = app_for("replidict://?connect=db-a:7000,db-b:7000&secret=0123456789abcdef0123456789abcdef")
     assert app.connection().as_uri() == app.backend.as_uri() == "replidict://?connect=db-a:7000,db-b:7000&secret=**"
 
 
 @pytest.mark.parametrize(("options", "prefix"), [({}, "own/"), ({"global_keyprefix": "staging"}, "own/staging/")])
 def test_beat_uses_the_url_of_the_broker(node, url, options, prefix):
-    """Its keys are under the broker's prefix. Otherwise, two deployments of an app would elect only one sender."""
+    """Without a URL of its own, the beat scheduler uses the broker's, and keeps its keys under the broker's prefix.
+    Otherwise, two deployments of an app would elect only one sender."""
     scheduler = Scheduler(app_for(f"{url}&prefix=own/&max_bytes=1MiB", broker_transport_options=options))
     scheduler.tick()
     assert f"{prefix}shop/sender" in node
@@ -555,7 +590,7 @@ def test_beat_uses_the_url_of_the_broker(node, url, options, prefix):
 
 @pytest.mark.parametrize("body", ["tëxt", b"\xff"])
 def test_bodies_need_only_the_codecs_of_every_kombu(connection, body):
-    """The extra allows Celery 5.4, whose kombu may know no other encoding."""
+    """Message bodies are stored plain or in base64, the only encoding that the kombu of Celery 5.4 is sure to know."""
     send(connection, "a", {"a": body} if isinstance(body, str) else body)
     message = connection.default_channel.basic_get("a", no_ack=True)
     assert message.payload in ({"a": body}, body) and message.properties["body_encoding"] in (None, "base64")

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.slow
     ],
 )
 def test_an_ignored_setting_gives_one_warning(url, caplog, settings, names):
-    """Celery's own queues for replies give none."""
+    """Each Celery setting that this transport ignores gives exactly one warning. The options of Celery's own reply
+    queues give none."""
     unused_settings._warn.cache_clear()
     for _ in range(2):
         app = app_for(url, **settings)
@@ -38,6 +39,7 @@ def test_an_ignored_setting_gives_one_warning(url, caplog, settings, names):
 
 
 def test_every_option_of_redis_has_been_considered():
-    """A new one would get only the general warning."""
+    """Every transport option of kombu's Redis channel is supported, known to be needless, or has specific advice. A new
+    one would get only the general warning."""
     known = {*unused_settings.BROKER_OPTIONS, *unused_settings.NEEDLESS_OPTIONS, *unused_settings.ADVICE}
     assert set(redis.SentinelChannel.from_transport_options) <= known

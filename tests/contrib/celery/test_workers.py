@@ -36,7 +36,8 @@ def run_a_bit_of_everything(shop):
 
 @pytest.mark.parametrize("option", ["--pool=threads", "--pool=solo", "--pool=gevent", "--max-tasks-per-child=1"])
 def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
-    """The worker warns once of the missing quota, and only results and its binding stay."""
+    """A worker with a token runs chords, groups and retries with each kind of pool. It warns once that it can't set the
+    quota, and leaves only results and bindings behind."""
     with shop_at(tmp_path, token_url, task_acks_late=True) as shop:
         worker = shop.worker("a", option, "--without-mingle")
         run_a_bit_of_everything(shop)
@@ -51,7 +52,8 @@ def test_each_pool_works_with_a_token(node, token_url, tmp_path, option):
 
 @pytest.mark.parametrize("max_feature_level", [EARLIER_LEVELS[PREVIOUS]])
 def test_workers_of_two_releases_work_together(token_url, tmp_path):
-    """During a deploy, they share a queue, send each other tasks, and finish each other's chords."""
+    """Workers of the previous release and of this one share a queue, send each other tasks, and finish each other's
+    chords, as they must during a deploy."""
     (old := tmp_path / "old").mkdir()
     (old / "replidict").symlink_to(sources(PREVIOUS) / "replidict")
     with shop_at(tmp_path, token_url, task_acks_late=True, worker_prefetch_multiplier=1) as shop:
@@ -76,7 +78,8 @@ def test_workers_of_two_releases_work_together(token_url, tmp_path):
 
 
 def test_one_machine_needs_no_server(tmp_path):
-    """The processes share a directory. A warm shutdown finishes and acknowledges the running task."""
+    """With a directory in the URL, the app and its worker share a dict without a server. A warm shutdown finishes and
+    acknowledges the running task."""
     with shop_at(tmp_path, f"replidict://{tmp_path}/dict?timeout=60&ttl=600", task_acks_late=True) as shop:
         worker = shop.worker("a")
         run_a_bit_of_everything(shop)
@@ -90,7 +93,8 @@ def test_one_machine_needs_no_server(tmp_path):
 
 
 def test_control_and_costs(node, url, tmp_path):
-    """Purging, priorities, expiry, revoking, new queues and results that are too large, and a lone task's entries."""
+    """With a real worker, purging, priorities, expiry, revoking and `add_consumer` work. A single task costs at most
+    five log entries, and oversized results fail with an error that names the limit."""
     with shop_at(tmp_path, url) as shop:
         note = shop.note
         control = shop.app.control
@@ -109,6 +113,7 @@ def test_control_and_costs(node, url, tmp_path):
         assert list(shop.runs) == ["0", "5", "9"]
         assert not node.scan("celery/routes/listeners/celeryev/"), "gossip is off"
 
+        # Count the log entries that one task costs.
         entries = []
         for _ in range(9):
             before = node.status().applied_index
@@ -117,6 +122,7 @@ def test_control_and_costs(node, url, tmp_path):
             entries.append(node.status().applied_index - before)
         assert median(entries) <= 5  # the cluster's clock adds an entry now and then
 
+        # A result or a retry that is too large fails, also in a chain or a chord.
         large = shop.app.tasks["text"].si(5 * 2**20)
         retried = shop.app.tasks["retry_with_text"].si(5 * 2**20)
         for canvas in (retried, large, large | shop.total.s(), chord([large.clone(), note.si(1)], shop.total.s())):
@@ -125,7 +131,8 @@ def test_control_and_costs(node, url, tmp_path):
 
 
 def test_a_later_worker_learns_of_revocations(url, tmp_path):
-    """It greets the others when it starts. With `worker_disable_prefetch`, a busy worker has left it the next task."""
+    """A worker that starts later learns from the others which tasks are revoked. With `worker_disable_prefetch`, it
+    also gets the task that the busy worker has left in the queue."""
     with shop_at(tmp_path, url, worker_disable_prefetch=True) as shop:
         shop.worker("a", "-c1", "--without-mingle")
         shop.app.control.revoke("task", reply=True, limit=1, timeout=TIMEOUT)
@@ -142,7 +149,7 @@ def test_a_later_worker_learns_of_revocations(url, tmp_path):
 
 
 def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
-    """It learns of them from the worker's events."""
+    """Flower lists a finished task, which it learns of from the worker's events."""
     monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
     with shop_at(tmp_path, token_url) as shop:
         [port] = ports(1)
@@ -160,7 +167,7 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("node", [2**20], indirect=True)
 def test_a_worker_starts_on_a_full_dict(node, url, tmp_path):
-    """It drains the backlog that has filled the dict, and then answers control commands."""
+    """A worker starts even if the dict is completely full, and drains the backlog that has filled it."""
     with shop_at(tmp_path, url, task_ignore_result=True) as shop:
         for write in (lambda _: shop.total.delay("x" * 50_000), lambda key: node.set(key, "")):
             with pytest.raises(DictFull):

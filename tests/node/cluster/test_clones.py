@@ -12,10 +12,12 @@ from tests.support.clusters import STEADY, cluster, credentials, free_addresses,
 
 @pytest.mark.parametrize("of_leader", [True, False])
 def test_a_clone_stops_for_good_and_the_cluster_goes_on(tmp_path, of_leader):
-    """No member loses its connection to the original. The clone says why it has stopped, now and at every later start.
-    It has the greatest address, so it calls its peers at once."""
+    """If a copy of a member's directory is opened while the member runs, the clone stops and says why, also at every
+    later start. The original keeps its connections, and there is no election."""
     with cluster(tmp_path, options=STEADY) as nodes:
         addresses = [node.status().address for node in nodes]
+
+        # Clone the member with the greatest address, because that one calls its peers at once.
         number = addresses.index(max(addresses))
         original = nodes[number]
         original.transfer_leadership(max(addresses) if of_leader else min(addresses))
@@ -24,8 +26,8 @@ def test_a_clone_stops_for_good_and_the_cluster_goes_on(tmp_path, of_leader):
         term = original.status().term
         with standing_still(original):
             shutil.copytree(tmp_path / f"n{number}", tmp_path / "clone")
-        how = {"address": max(addresses), "listen": free_addresses(1)[0], **credentials()}
-        with ReplicatedDict(tmp_path / "clone", **how) as clone:
+        arguments = {"address": max(addresses), "listen": free_addresses(1)[0], **credentials()}
+        with ReplicatedDict(tmp_path / "clone", **arguments) as clone:
             while clone.status().role != "stopped":
                 assert clone.status().connected == ()
                 original.increment("meanwhile")
@@ -34,4 +36,4 @@ def test_a_clone_stops_for_good_and_the_cluster_goes_on(tmp_path, of_leader):
         assert {node.get("meanwhile", linearizable=True) for node in nodes} == {original.get("meanwhile")}
         assert {node.status().term for node in nodes} == {term}
     with pytest.raises(StorageError, match=r"must not be opened again.*directories is a copy"):
-        ReplicatedDict(tmp_path / "clone", **how)
+        ReplicatedDict(tmp_path / "clone", **arguments)

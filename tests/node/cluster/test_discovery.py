@@ -1,4 +1,4 @@
-"""`discover=` with real nodes on loopback: they found one cluster, join it, and say what they are waiting for."""
+"""`discover=` with real nodes on loopback: they create one cluster, join it, and say what they are waiting for."""
 
 from __future__ import annotations
 
@@ -65,12 +65,13 @@ def names(monkeypatch):
     return known
 
 
-def waits_for(d, *words):
+def assert_waits_for(d, *words):
+    """Wait until the node's `waiting_for` status contains all these words, and check that it has no cluster yet."""
     wait_until(lambda: all(each in (d.status().waiting_for or "") for each in words), f"it waits for {words}")
     assert d.status().cluster_id == ""
 
 
-def one_cluster(nodes):
+def assert_one_cluster(nodes):
     """Wait until all nodes can write, and check that they are in the same cluster."""
     for number, d in enumerate(nodes):
         d[f"from {number}"] = number
@@ -83,9 +84,9 @@ def one_cluster(nodes):
 def test_nodes_with_the_same_arguments_form_one_cluster(start):
     addresses = free_addresses(5)
     nodes = [start(address, addresses) for address in addresses]
-    one_cluster(nodes)
+    assert_one_cluster(nodes)
     wait_until(lambda: len(nodes[0].members()) == 5, "all are listed")
-    assert sum(member.voter for member in nodes[0].members()) == 3
+    assert sum(member.voter for member in nodes[0].members()) == 3  # the default `voter_count`
     assert {d.status().waiting_for for d in nodes} == {None}
     wait_until(lambda: {d.status().feature_level for d in nodes} == {LEVEL}, "all have the highest level")
 
@@ -95,12 +96,14 @@ def test_a_cluster_that_is_founded_again_has_another_id(start):
     ids = set()
     for name in "ab":
         with start(address, address, name, voter_count=1) as d:
-            one_cluster([d])
+            assert_one_cluster([d])
             ids.add(d.status().cluster_id)
     assert len(ids) == 2
 
 
 def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, caplog):
+    """While a listed node is absent, the others name it in their status, log and errors, and calls time out. A write
+    that is still waiting when the absent node starts is applied."""
     caplog.set_level(logging.INFO, "replidict")
     addresses = free_addresses(4)
     *present, absent = addresses
@@ -115,14 +118,14 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
         d.get("key", linearizable=True, timeout=0.5)
     early = threading.Thread(target=d.queue("jobs/").put, args=["early"])
     early.start()
-    one_cluster([*nodes, start(absent, addresses)])
+    assert_one_cluster([*nodes, start(absent, addresses)])
     early.join()
     assert len(d.queue("jobs/")) == 1 and "refused" not in d
 
 
 def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(start, tmp_path):
     own, absent = free_addresses(2)
-    waits_for(d := start(own, absent, timeout=0.5), absent)
+    assert_waits_for(d := start(own, absent, timeout=0.5), absent)
     for call in (partial(d.lease, 5), partial(d.add_peer, absent), partial(d.backup, tmp_path / "backup")):
         with pytest.raises(ReplidictError, match=f"not a member yet.*{absent}"):
             call()
@@ -133,31 +136,34 @@ def test_a_node_with_another_secret_has_not_answered(start):
     addresses = free_addresses(2)
     first, second = addresses
     start(second, addresses, secret="another secret", voter_count=1)
-    waits_for(
+    assert_waits_for(
         start(first, addresses, secret=SECRET, voter_count=1), f"{second} and this node were given different secrets"
     )
 
 
 def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start):
+    """With `voter_count=3`, two voters and a non-voter don't create a cluster, even if each is listed under two names.
+    They do when a third voter starts."""
     addresses = free_addresses(3)
     listed = [*addresses, *(each.replace("127.0.0.1", "localhost") for each in addresses)]
     nodes = [start(address, listed, voter=address != addresses[0]) for address in addresses]
     for d in nodes:
-        waits_for(d, "voter_count=3 needs 3", ", ".join(sorted(addresses[1:])))
-    one_cluster([*nodes, start(*free_addresses(1), listed)])
+        assert_waits_for(d, "voter_count=3 needs 3", ", ".join(sorted(addresses[1:])))
+    assert_one_cluster([*nodes, start(*free_addresses(1), listed)])
     assert [member.address for member in nodes[0].members() if not member.voter] == [addresses[0]]
 
 
 @needs_many_loopbacks
 def test_a_name_stands_for_all_its_addresses_and_members_keep_their_own_names(start, names, certificates):
-    """The certificates are for the members' names, not for the IP addresses at which they are found."""
+    """A host name in `discover=` stands for all IP addresses that it resolves to. The members keep their own host
+    names, and their certificates are for those names."""
     port = free_addresses(1)[0].rpartition(":")[2]
     names |= {f"n{number}.test": [f"127.0.0.{number}"] for number in (2, 3, 4)}
     hosts = sorted(names)
     nodes = [start(f"{host}:{port}", f"all.test:{port}", tls=certificates.issue(host, host)) for host in hosts]
-    waits_for(nodes[0], "'all.test' can't be resolved")
+    assert_waits_for(nodes[0], "'all.test' can't be resolved")
     names["all.test"] = [ip for host in hosts for ip in names[host]]
-    one_cluster(nodes)
+    assert_one_cluster(nodes)
     assert [member.address for member in nodes[0].members()] == [f"{host}:{port}" for host in hosts]
 
 
@@ -165,21 +171,23 @@ def test_a_certificate_must_be_for_the_address_that_its_node_claims(start, certi
     addresses = free_addresses(2)
     first, second = addresses
     start(second, addresses, tls=certificates.issue("elsewhere", "elsewhere.test"))
-    waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
+    assert_waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_a_function_is_called_in_the_program_until_it_answers(start, share):
+    """While a `discover=` function raises an error or returns something invalid, the node waits and reports why. It
+    forms a cluster once the function returns addresses."""
     addresses = free_addresses(2)
     answer = [lambda: 1 / 0]
     nodes = [start(address, lambda: answer[0](), share=share, voter_count=2) for address in addresses]
-    waits_for(nodes[0], "ZeroDivisionError")
+    assert_waits_for(nodes[0], "ZeroDivisionError")
     answer[0] = lambda: None
-    waits_for(nodes[0], "None is not 'host:port' or a list")
+    assert_waits_for(nodes[0], "None is not 'host:port' or a list")
     with pytest.raises(NotCommitted, match="is not a member yet"):
         nodes[0].set("key", 1, timeout=0.5)
     answer[0] = lambda: addresses
-    one_cluster(nodes)
+    assert_one_cluster(nodes)
 
 
 def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monkeypatch):
@@ -188,35 +196,38 @@ def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monke
     calls = count()
     try:
         with start(*free_addresses(1), lambda: (next(calls), released.wait()), voter_count=1) as d:
-            waits_for(d, "has not returned within")
+            assert_waits_for(d, "has not returned within")
     finally:
         released.set()
-    assert next(calls) == 1
+    assert next(calls) == 1  # the function was called only once
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_a_function_that_hangs_is_called_again(start, monkeypatch, share):
-    """Its first call never returns."""
+    """If the first call of a `discover=` function never returns, the node calls it again and uses that answer."""
     monkeypatch.setattr(discover_source, "LOOKUP_TIMEOUT", 0.05)
     monkeypatch.setattr(discover_source, "REPEAT_LOOKUP_AFTER", (0.2, 0.2))
     [own] = free_addresses(1)
     released = threading.Event()
     calls = count()
     try:
-        one_cluster([start(own, lambda: [own] if next(calls) or released.wait() else [], share=share, voter_count=1)])
+        assert_one_cluster(
+            [start(own, lambda: [own] if next(calls) or released.wait() else [], share=share, voter_count=1)]
+        )
     finally:
         released.set()
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_a_bad_entry_prevents_founding_but_not_joining(start, share):
-    """It may stand for a machine that has the data, such as one that has no IP address yet."""
+    """A node doesn't create a cluster while its `discover=` list has an invalid entry, which may stand for a machine
+    that has the data. It still joins a cluster that it finds."""
     first, second = free_addresses(2)
     listed = ["None", second, None]
     d = start(second, lambda: listed, share=share, voter_count=1)
-    waits_for(d, "a bad entry", "'None'")
+    assert_waits_for(d, "a bad entry", "'None'")
     listed.append(first)
-    one_cluster([start(first, first, voter_count=1), d])
+    assert_one_cluster([start(first, first, voter_count=1), d])
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="there is no node process")
@@ -224,8 +235,8 @@ def test_a_program_that_attached_before_the_founding_survives_its_node_process(s
     addresses = free_addresses(2)
     first, second = addresses
     d = start(first, lambda: addresses, share=True, voter_count=2)
-    waits_for(d, second)
-    one_cluster([d, start(second, addresses, voter_count=2)])
+    assert_waits_for(d, second)
+    assert_one_cluster([d, start(second, addresses, voter_count=2)])
     os.kill(runner_of(d)._node_pid, signal.SIGKILL)
     d["after"] = 1
     assert d["from 1"] == 1
@@ -244,13 +255,14 @@ def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_
 
 @pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")
 def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_path):
+    """A node whose directory is deleted while it waits doesn't help to create a cluster. The other node reports why."""
     addresses = free_addresses(2)
     first, second = addresses
     d = start(first, addresses, "node", voter_count=2)
-    waits_for(d, second)
+    assert_waits_for(d, second)
     shutil.rmtree(tmp_path / "node")
     wait_until(lambda: d.status().read_only is not None, "it has noticed")
-    waits_for(start(second, addresses, voter_count=2), first, "its files were deleted")
+    assert_waits_for(start(second, addresses, voter_count=2), first, "its files were deleted")
 
 
 def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, tmp_path):
@@ -264,13 +276,16 @@ def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, 
 
 
 def test_a_node_whose_join_was_interrupted_never_founds(start, tmp_path):
+    """After an attempt with `join=` has timed out, the node doesn't create a cluster of its own with `discover=`."""
     own, member = free_addresses(2)
     with pytest.raises(NotCommitted):
         ReplicatedDict(tmp_path / "node", address=own, join=member, timeout=0.05)
-    waits_for(start(own, own, "node", voter_count=1), "has begun to join")
+    assert_waits_for(start(own, own, "node", voter_count=1), "has begun to join")
 
 
 def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplog, monkeypatch):
+    """If `discover=` finds two clusters, both keep their data, and a new node joins neither. The log, the status, the
+    command and the metrics report the conflict until one cluster is stopped."""
     monkeypatch.setattr(discovery, "MEMBER_INTERVAL", 0.1)
     first, second, third = free_addresses(3)
     listed = [first]
@@ -279,19 +294,19 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
         d["key"] = number
     listed.append(second)  # only one of them lists the other
 
-    def complaining():
+    def nodes_that_logged_the_conflict():
         errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
         return {text.partition(": ")[0] for text in errors if "finds different clusters" in text}
 
-    waits_for(new := start(third, listed, voter_count=1), first, second, "joins neither")
-    wait_until(lambda: complaining() == {first, second, third}, "all log an error")
+    assert_waits_for(new := start(third, listed, voter_count=1), first, second, "joins neither")
+    wait_until(lambda: nodes_that_logged_the_conflict() == {first, second, third}, "all log an error")
     assert [(d["key"], len(d.members())) for d in nodes] == [(0, 1), (1, 1)]
     expected = [(second,), (first,), tuple(sorted([first, second]))]
     wait_until(lambda: [d.status().other_cluster for d in (*nodes, new)] == expected, "all report the other cluster")
     assert f"a second cluster was found at {second}" in run("members", "--node", first).stdout
     assert {each.name: each for each in Collector(nodes[1]).collect()}["replidict_other_cluster"].samples[0].value == 1
     nodes[1].close()  # as the error advises; its address stays in the list
-    one_cluster([nodes[0], new])
+    assert_one_cluster([nodes[0], new])
     wait_until(lambda: nodes[0].status().other_cluster == new.status().other_cluster == (), "nobody reports it")
 
 
@@ -299,9 +314,9 @@ def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_clu
     addresses = sorted(free_addresses(2))  # the greater address calls first
     survivor, old = addresses
     with start(survivor, addresses, "survivor", voter_count=2) as d, start(old, addresses, voter_count=2) as other:
-        one_cluster([d, other])
+        assert_one_cluster([d, other])
     assert run("recover", str(tmp_path / "survivor"), "--yes").returncode == 0
-    one_cluster([start(survivor, addresses, "survivor", voter_count=2)])
+    assert_one_cluster([start(survivor, addresses, "survivor", voter_count=2)])
     other = start(old, addresses, voter_count=2)
     wait_until(lambda: other.status().role == "removed", "it has stopped")
     wait_until(lambda: f"from which {survivor} was recovered" in caplog.text, "its refusal is logged")
@@ -312,27 +327,28 @@ def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
     addresses = free_addresses(2)
     first, second = addresses
     d = start(first, first, voter_count=1, options=STEADY)
-    one_cluster([d])
-    one_cluster([d, other := start(second, addresses, voter_count=1)])
+    assert_one_cluster([d])
+    assert_one_cluster([d, other := start(second, addresses, voter_count=1)])
     d.remove_peer(second)
     wait_until(lambda: other.status().role == "removed", "it has stopped")
     other.close()
     with pytest.raises(RemovedError):
         start(second, addresses, voter_count=1)
-    one_cluster([d, start(second, addresses, "emptied", voter_count=1)])
+    assert_one_cluster([d, start(second, addresses, "emptied", voter_count=1)])
 
 
 def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_path):
-    """Here it learns that it was removed while it was away."""
-    first, away, last = free_addresses(3)
+    """A member that returns after all the members that it knew have left finds the current ones with `discover=`. Here
+    it learns from them that it was removed."""
+    first, reader_address, last = free_addresses(3)
     with ReplicatedDict(tmp_path / "first", address=first, timeout=60, **credentials()) as d:
-        with start(away, first, voter=False) as reader:
-            one_cluster([d, reader])
-        one_cluster([d, new := start(last, first)])
+        with start(reader_address, first, voter=False) as reader:
+            assert_one_cluster([d, reader])
+        assert_one_cluster([d, new := start(last, first)])
         wait_until(lambda: sum(member.voter for member in new.members()) == 2, "the new node votes")
-        new.remove_peer(away)
+        new.remove_peer(reader_address)
         new.remove_peer(first)
-    reader = start(away, last, voter=False)
+    reader = start(reader_address, last, voter=False)
     wait_until(lambda: reader.status().role == "removed", "it has stopped")
 
 

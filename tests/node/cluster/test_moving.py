@@ -17,7 +17,7 @@ from tests.support.serving import run
 
 
 class Machines:
-    """Directories with numbers, and the addresses that `discover=` lists."""
+    """Numbered node directories that a test opens at any address, and the addresses that `discover=` lists."""
 
     def __init__(self, root, opened):
         self.root = root
@@ -50,7 +50,8 @@ def machines(tmp_path):
 
 
 def test_all_nodes_come_back_at_other_addresses(machines):
-    """One gets a new address, and two get those of others. Everything that people see or give is a present address."""
+    """A cluster keeps its data if one node restarts at a new address and two at addresses that other members had.
+    Statuses, calls, errors and commands all use the current addresses."""
     a, b, c, new = free_addresses(4)
     machines.start_at([a, b, c])
     machines.nodes[0]["key"] = "value"
@@ -63,6 +64,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     wait_until(lambda: recent_of(third).elections[0].address == b, "the status page has the election")
     with ReplicatedDict.connect(new, **credentials()) as connected:
         assert {each.address: each.is_leader for each in connected.members()} == {b: True, c: False, new: False}
+    # `remove_peer` takes the current address, not a former one.
     with pytest.raises(ReplidictError, match=f"{a} is not a member: the member that was there has moved to {b}"):
         third.remove_peer(a)
     third.remove_peer(c)
@@ -70,6 +72,7 @@ def test_all_nodes_come_back_at_other_addresses(machines):
     with pytest.raises(RemovedError, match=c):
         second["key"] = 1
 
+    # The offline commands show the current addresses too.
     for d in (third, first):
         d.close()
     found = offline.inspect(machines.root / "2")
@@ -81,7 +84,8 @@ def test_all_nodes_come_back_at_other_addresses(machines):
 
 @pytest.mark.parametrize("call", ["remove_peer", "transfer_leadership"])
 def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_then(machines, call):
-    """The first node to come back can't know yet that the other two have swapped."""
+    """If a call that names a member waits for a leader while two members swap addresses, it acts on the member that has
+    the address after the swap."""
     a, b, c = free_addresses(3)
     machines.start_at([a, b, c])
     machines.nodes[0]["key"] = "value"
@@ -103,7 +107,8 @@ def test_a_call_that_waits_for_a_leader_means_the_member_that_is_at_the_address_
 
 @pytest.mark.parametrize("command", ["restore", "recover"])
 def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address(machines, command):
-    """The command often runs in another container than the node, whose address is not known before it starts."""
+    """A restored or recovered directory can be opened at a new address, and another node can join at the old one. The
+    command often runs before the node's address is known."""
     old, new = free_addresses(2)
     how = {"voter_count": 1, **credentials()}
     with ReplicatedDict(machines.root / "recover", address=old, discover=[old], **how) as d:
@@ -121,7 +126,8 @@ def test_the_first_node_of_a_restored_or_recovered_cluster_starts_at_any_address
 
 
 def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
-    """A program that is too early is told so."""
+    """Opening a shared directory with a new address is refused while its node still runs. The error says to stop all
+    programs first."""
     old, new = free_addresses(2)
     how = {"voter_count": 1, "discover": [old], "share": True, **credentials()}
     with ReplicatedDict(tmp_path, address=old, **how) as d:
@@ -131,7 +137,8 @@ def test_a_shared_node_moves_only_when_its_programs_have_stopped(tmp_path):
 
 
 def test_adding_a_forgotten_member_adds_that_node_where_it_was_last(machines):
-    """It doesn't add an unknown node at the member's first address, which would never be forgotten."""
+    """`add_peer` with the last address of a member that has moved and was then forgotten adds that member again. It
+    doesn't add an unknown node at the member's first address."""
     a, old, new = free_addresses(3)
     how = {"voter_count": 1, "discover": [a], "options": Options(replace_after=1, forget_after=1), **credentials()}
     with ReplicatedDict(machines.root / "first", address=a, **how) as first:
@@ -147,7 +154,8 @@ def test_adding_a_forgotten_member_adds_that_node_where_it_was_last(machines):
 
 
 def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines):
-    """The recovered node doesn't know the new addresses, so its old peers have to ask it."""
+    """After `recover`, the other old members stop even if they come back at new addresses. The recovered node doesn't
+    know those addresses, so they have to ask it."""
     a, b, c, *new = free_addresses(5)
     machines.start_at([a, b, c])
     machines.nodes[0]["key"] = "value"
@@ -163,7 +171,8 @@ def test_the_lost_majority_of_a_recovered_cluster_stops_at_any_address(machines)
 
 
 def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_path):
-    """The members of a cluster with `peers=` go by addresses. The error advises no emptying, and changes nothing."""
+    """A node that was created with `peers=` is known by its address, so opening it at a new one is refused. The error
+    says to keep the directory, whose address is unchanged."""
     old, other, new = free_addresses(3)
     ReplicatedDict(tmp_path, address=old, peers=[other], **credentials()).close()
     with pytest.raises(ValueError, match=f"can't move to {new} yet.*Keep this directory"):
@@ -172,7 +181,8 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
 
 
 def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
-    """It has never met 0.4.0. But a move would make its directory unreadable for 0.4.0, while a rollback is allowed."""
+    """A node of a cluster at feature level 4 can't move to a new address. A move would make its directory unreadable
+    for release 0.4.0, to which the cluster may still be rolled back."""
     monkeypatch.setattr(FeatureLevel, "_holds", lambda self, level: ["a member serves programs of 0.4.0"])
     monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
     first, old, new = free_addresses(3)
@@ -186,7 +196,7 @@ def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
 
 
 def test_the_level_waits_for_members_at_their_present_addresses(machines, monkeypatch):
-    """Two members have swapped, so the first address of one would send the operator to the other."""
+    """After two members have swapped addresses, `level_waits_for` names each member once, by its current address."""
     monkeypatch.setattr(FeatureLevel, "_own_hold", lambda self, level: "holds it")
     a, b, c = free_addresses(3)
     machines.start_at([a, b, c])
@@ -198,7 +208,8 @@ def test_the_level_waits_for_members_at_their_present_addresses(machines, monkey
 
 
 def test_a_copy_is_refused_and_is_not_called_damaged(machines):
-    """Its old address still answers. It stays out when the original has gone, since it may lack writes by then."""
+    """A copy of a running node's directory can't be opened at a new address, even after the original has stopped.
+    `inspect` reports it as a refused copy, not as damaged. The original can still move."""
     old, new = free_addresses(2)
     how = {"voter_count": 1, "discover": [old], **credentials()}
     with ReplicatedDict(machines.root / "original", address=old, **how) as original:
@@ -216,7 +227,8 @@ def test_a_copy_is_refused_and_is_not_called_damaged(machines):
 
 
 def test_copies_of_a_lone_member_report_each_other_as_a_second_cluster(machines):
-    """As when a restored directory is copied to every machine. No peer is there to refuse one of them."""
+    """If the directory of a one-node cluster is copied and both copies run at new addresses, each reports the other in
+    `other_cluster`. No peer is there to refuse one of them."""
     old, a, b = free_addresses(3)
     how = {"voter_count": 1, **credentials()}
     with ReplicatedDict(machines.root / "a", address=old, discover=[old], **how) as d:

@@ -1,4 +1,5 @@
-"""After `replidict recover`, the founder of the new cluster tells old members that come back to stop."""
+"""After `replidict recover`, the recovered node (the founder of the new cluster) tells returning old
+members to stop."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ from tests.support.wire import Certificates, given
 pytestmark = pytest.mark.slow
 
 
-class Old:
+class OldCluster:
     """A cluster of three that was written to and closed. A test can open its nodes again."""
 
     def __init__(self, root: Path, stack: ExitStack, **arguments: Any) -> None:
@@ -45,7 +46,7 @@ class Old:
         return self._stack.enter_context(ReplicatedDict(self.root / (directory or f"n{number}"), **how))
 
     def recover(self, *options: str) -> None:
-        """Found a new cluster from the disk of the first node."""
+        """Create a new cluster from the directory of the first node."""
         assert recover(self.root / "n0", "--yes", *options).exit_code == 0
 
 
@@ -60,9 +61,9 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.fixture
-def old(tmp_path: Path, stack: ExitStack) -> Old:
+def old(tmp_path: Path, stack: ExitStack) -> OldCluster:
     """An old cluster whose first node was recovered."""
-    closed = Old(tmp_path, stack)
+    closed = OldCluster(tmp_path, stack)
     closed.recover()
     return closed
 
@@ -83,19 +84,19 @@ def logged(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[st
 def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture) -> None:
     """If a majority of the old members is started while the founder runs, it never elects a leader. Its nodes stop with
     an error that says why, and can't be opened again. With empty directories, they can join at the same addresses."""
-    old = Old(tmp_path, stack, **given("secret", Certificates(tmp_path)))
+    old = OldCluster(tmp_path, stack, **given("secret", Certificates(tmp_path)))
     old.recover()
     founder = old.open(0)
     assert founder.wait_ready(30)
     assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in runner_of(founder)._helpers) == 2
     caplog.set_level(logging.INFO)
-    back = [old.open(1), old.open(2)]
-    wait_until_stopped(*back)
-    new = founder.status().cluster_id
-    for number, node in enumerate(back, 1):
+    old_members = [old.open(1), old.open(2)]
+    wait_until_stopped(*old_members)
+    new_cluster_id = founder.status().cluster_id
+    for number, node in enumerate(old_members, 1):
         address = old.addresses[number]
         assert logged(caplog, logging.INFO, f"{address}: leader of term") == []
-        stopped = rf"{address} was left behind: it has stopped.*continues as {new}, created by"
+        stopped = rf"{address} was left behind: it has stopped.*continues as {new_cluster_id}, created by"
         with pytest.raises(RemovedError, match=stopped):
             node["k"]
         with pytest.raises(RemovedError, match=stopped):
@@ -105,8 +106,12 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
         assert len(warned()) == 1
         node.close()
         for _ in range(2):
-            with pytest.raises(RemovedError, match=f"must not be opened again.*continues as {new}, created by"):
+            with pytest.raises(
+                RemovedError, match=f"must not be opened again.*continues as {new_cluster_id}, created by"
+            ):
                 old.open(number)
+
+    # With empty directories, nodes can join at the old members' addresses.
     founder["k"] = "after"
     caplog.clear()
     for number in (1, 2):
@@ -115,18 +120,20 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
         assert joined.get("k", linearizable=True) == "after"
     wait_until(lambda: all(member.voter for member in founder.members()), "both have a vote")
     assert len(founder.members()) == 3
+
+    # The founder no longer connects to those addresses.
     clients = wire_of(joined).clients
-    called = clients._last
+    last_client_number = clients._last
     time.sleep(1)  # a founder that still looked for the old member would call five times
-    assert clients._last == called
+    assert clients._last == last_client_number
     assert "before the quorum was lost" not in caplog.text
 
 
 def test_an_old_cluster_that_lives_goes_on(
-    old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    old: OldCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the recovery was a mistake, because a majority still has a leader, this majority goes on. All three nodes log
-    it, and don't repeat it."""
+    """If a node is recovered by mistake, while a majority of the old cluster still has a leader, that majority keeps
+    working. Both sides log the conflict once per peer."""
     monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     living = [old.open(1), old.open(2)]
     leader_of(living)
@@ -148,17 +155,18 @@ def test_an_old_cluster_that_lives_goes_on(
 
 
 def test_an_old_member_with_long_answers(
-    old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    old: OldCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever an old member answers, the founder logs only a few short lines about it."""
-    mad = old.open(1)
+    """If an old member answers the request to stop with huge, multi-line errors, the recovered node logs only a few
+    short lines."""
+    old_member = old.open(1)
     asked = []
 
     def answer(request: SupersedeRequest) -> None:
         asked.append(request)
         raise ReplidictError(f"no. {len(asked)}\nforged " + "x" * 1_000_000)
 
-    copy_of(mad).engine.superseded.on_notice = answer  # type: ignore[method-assign]
+    copy_of(old_member).engine.superseded.on_notice = answer  # type: ignore[method-assign]
     monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     old.open(0)
     wait_until(lambda: len(asked) > 50, "it was asked and answered")
@@ -169,7 +177,7 @@ def test_an_old_member_with_long_answers(
 
 @pytest.mark.usefixtures("impatient")
 def test_another_cluster_at_an_old_address_is_left_alone(
-    tmp_path: Path, stack: ExitStack, old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, stack: ExitStack, old: OldCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a node of another cluster has taken an old member's address, the founder leaves it alone, and logs that once.
     If the old member comes back to this address later, it is told to stop."""
@@ -193,9 +201,10 @@ def test_another_cluster_at_an_old_address_is_left_alone(
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_founder_may_have_joined_an_old_member(old: Old) -> None:
+def test_a_founder_may_have_joined_an_old_member(old: OldCluster) -> None:
     """The founder is often started with the same join= as before the recovery. Even if an old member is running at that
     address, the founder starts, and tells it to stop."""
+    # A second recovery creates yet another cluster.
     old.recover()  # each recovery founds another cluster
     back = old.open(1)
     founder = old.open(0, join=old.addresses[1])
@@ -207,7 +216,7 @@ def test_a_founder_may_have_joined_an_old_member(old: Old) -> None:
 def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, stack: ExitStack) -> None:
     """After a second recovery, at another address, the founder still stops the members of the first cluster, and an old
     copy of itself."""
-    old = Old(tmp_path, stack)
+    old = OldCluster(tmp_path, stack)
     shutil.copytree(tmp_path / "n0", tmp_path / "copy")
     (elsewhere,) = free_addresses(1)
     old.recover()
@@ -222,23 +231,23 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_note_that_cannot_be_left(tmp_path: Path, old: Old) -> None:
+def test_a_note_that_cannot_be_left(tmp_path: Path, old: OldCluster) -> None:
     """If an old member can't write the note that says why it must not be opened, it stops anyway, and the error says
     so. When it is opened again, it is told again."""
     old.open(0)
     in_the_way = tmp_path / "n1" / "superseded.new"
     in_the_way.mkdir()
-    back = old.open(1)
-    wait_until(lambda: back.status().role == "stopped", "it has stopped")
+    old_member = old.open(1)
+    wait_until(lambda: old_member.status().role == "stopped", "it has stopped")
     with pytest.raises(StorageError, match="superseded: could not be written"):
-        back["k"]
-    back.close()
+        old_member["k"]
+    old_member.close()
     in_the_way.rmdir()
-    again = old.open(1)
-    wait_until_stopped(again)
+    reopened = old.open(1)
+    wait_until_stopped(reopened)
 
 
-def test_a_forked_child_calls_nobody(old: Old) -> None:
+def test_a_forked_child_calls_nobody(old: OldCluster) -> None:
     """A forked child of the founder closes its copies of the connections to old members. The parent keeps using
     them."""
     living = [old.open(1), old.open(2)]
@@ -255,7 +264,8 @@ def test_a_forked_child_calls_nobody(old: Old) -> None:
 
 
 def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """However often a client reports another recovery, a running cluster logs only one line, without line breaks."""
+    """However often a client reports another recovery, a running cluster logs only one line, without line breaks.
+    Malformed reports are refused."""
     certificates = Certificates(tmp_path)
     with cluster(tmp_path, **given("secret", certificates)) as nodes:
         nodes[0]["k"] = 1

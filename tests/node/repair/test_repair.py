@@ -67,7 +67,7 @@ class Trio(ExitStack):
         return self.enter_context(ReplicatedDict(self.root / f"n{number}", **arguments))
 
     def files(self):
-        """SQLite's index of the write-ahead log is left out, because every reader rebuilds it."""
+        """Return a hash of each file of the last member, except SQLite's `-shm` file, which every reader rebuilds."""
         paths = set(self.path.rglob("*")) - {self.path / f"{FILE_NAME}-shm"}
         return {path: hash(path.read_bytes()) for path in paths if path.is_file()}
 
@@ -78,6 +78,7 @@ class Trio(ExitStack):
         subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
     def refuses(self, why, error=StorageError, **changes):
+        """Check that opening the last member raises an error that matches `why`, and changes none of its files."""
         before = self.files()
         with pytest.raises(error, match=why):
             self.open(**changes)
@@ -91,7 +92,7 @@ def trio(tmp_path):
 
 
 def make_unreadable(file):
-    """No process has memory at the address 0, so reading fails as it does on a bad sector."""
+    """Make reads of the file fail as on a bad sector. It links to the process's memory, where address 0 is unmapped."""
     file.unlink(missing_ok=True)
     file.symlink_to("/proc/self/mem")
 
@@ -118,7 +119,8 @@ def writing(d):
 @pytest.mark.parametrize("share", [False, True])
 @pytest.mark.parametrize("way", ["peers", "join", "discover"])
 def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
-    """It ends as a voter with all the data, and keeps its damaged files. Other members' callers notice nothing."""
+    """A member with a damaged database repairs itself at a restart: it ends as a voter with all the data, and keeps the
+    damaged files. Writes on another member keep succeeding."""
     caplog.set_level(logging.INFO, "replidict")
     protection = {"tls": Certificates(tmp_path).good} if way == "join" else {"secret": SECRET}
     with Trio(tmp_path, way, **protection) as trio:
@@ -136,13 +138,16 @@ def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
         assert began <= (repaired_at := d.status().repaired_at) <= time.time()
         lines = "This node repairs itself", "is being repaired", "has the dict again"
         wait_until(lambda: all(line in caplog.text for line in lines), "the log tells of the repair")
+
+        # The time of the repair survives a restart.
         d.close()
         assert trio.open().status().repaired_at == repaired_at
 
 
 @pytest.mark.slow
 def test_serve_repairs_a_lost_log(tmp_path):
-    """The same command brings the node back, and its metrics show the repair."""
+    """If a killed `replidict serve` node has lost its write-ahead log, the same command repairs it, and its metrics
+    show the repair."""
     with serving.three(tmp_path) as (nodes, urls):
         serving.curl("-X", "PUT", "-d", "42", f"{urls[0]}/kv/key?timeout=60")
         wait_until(lambda: len(list(tmp_path.rglob(MEMBER))) == 3, "the members can repair themselves")
@@ -157,21 +162,23 @@ def test_serve_repairs_a_lost_log(tmp_path):
 
 @needs_linux("a file that raises EIO")
 def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
-    """An unreadable file of which the node has no need is only reported."""
-    monkeypatch.setattr(steps, "REST", 0)
+    """A member repairs itself if its `mark` file or its database can't be read. If only the `member` file can't be
+    read, there is no new repair."""
+    monkeypatch.setattr(steps, "REST", 0)  # allow more than one repair a day
     for name in ("mark", FILE_NAME, MEMBER):
-        repairs = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
+        previous_record = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
         make_unreadable(trio.path / name)
         with trio.open() as d:
             assert d["key"] == VALUE
             wait_for_voters(d)
             wait_until((trio.path / MEMBER).exists, "the member can repair itself")
         record = (trio.path / REPAIR).read_text()
-        assert "Input/output error" in record and (record == repairs) is (name == MEMBER)
+        assert "Input/output error" in record and (record == previous_record) is (name == MEMBER)
 
 
 def test_a_damaged_journal_is_repaired(trio):
-    """Only a node that was killed has one."""
+    """A member repairs itself if a record of its journal has a wrong checksum. The test kills the node, because only a
+    killed node leaves a journal."""
     trio.first.update(dict.fromkeys(range(LARGE_KEYS), "old"))
     trio.kill(
         "d.barrier(); node = d._core.copy; node.call_and_wait(node.store.flush)\n"
@@ -184,7 +191,8 @@ def test_a_damaged_journal_is_repaired(trio):
 
 
 def test_an_attached_program_outlives_the_repair(trio):
-    """Its node process dies, and the next one finds damage."""
+    """If the node process of a shared dict dies and the next one finds damage, the program keeps working through the
+    repair and loses no data."""
     d = trio.open(share=True)
     d["before"] = 1
     with unix.call(trio.path) as sock:
@@ -198,7 +206,8 @@ def test_an_attached_program_outlives_the_repair(trio):
 
 
 def test_a_member_is_repaired_at_a_new_address(tmp_path):
-    """A restarted container often has one."""
+    """With `discover=`, a damaged member repairs itself even if it restarts at a new address, as containers
+    often do."""
     with Trio(tmp_path, "discover") as trio:
         damage_database(trio.path)
         d = trio.open(address=free_addresses(1)[0])
@@ -207,7 +216,8 @@ def test_a_member_is_repaired_at_a_new_address(tmp_path):
 
 
 def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
-    """Only the program's `discover=` function knows where they are."""
+    """A damaged member with `share=True` uses the program's `discover=` function to find peers that have moved. If that
+    function fails, opening raises its error."""
     with Trio(tmp_path, "discover") as trio:
         trio.first.close()
         trio.second.close()
@@ -219,7 +229,7 @@ def test_a_shared_member_finds_peers_that_have_moved(tmp_path):
 
 
 def test_a_member_needs_no_list_to_repair_itself(trio):
-    """It asks the members that its directory names."""
+    """A damaged member that is opened with `peers=[]` repairs itself from the members that its directory names."""
     damage_database(trio.path)
     d = trio.open(peers=[])
     assert d["key"] == VALUE
@@ -227,7 +237,8 @@ def test_a_member_needs_no_list_to_repair_itself(trio):
 
 
 def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
-    """With `durability="process"`, only the file `member` shows that the directory is not a new one."""
+    """With `durability="process"`, a directory whose database was deleted counts as damaged and is repaired. Only the
+    `member` file shows that it is not new."""
     with Trio(tmp_path, options=Options(durability="process")) as trio:
         (trio.path / FILE_NAME).unlink()
         trio.refuses("is missing.*repair=False", options=Options(durability="process", repair=False))
@@ -235,9 +246,12 @@ def test_a_deleted_database_is_damage_even_without_a_mark(tmp_path):
 
 
 def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
-    """With `discover=`, such a node opens, and joins in the background."""
+    """If a repair is interrupted before the node has rejoined, and the record of the repair is damaged, the first read
+    after the next start still returns the cluster's data."""
     with Trio(tmp_path, "discover") as trio:
         damage_database(trio.path)
+
+        # The invalid file name interrupts the repair.
         with mock.patch.object(steps, "NODE_FILES", (*steps.NODE_FILES, None)), pytest.raises(TypeError):
             trio.open()
         (trio.path / REPAIR).write_text("damaged")
@@ -245,7 +259,8 @@ def test_reads_wait_if_the_record_is_damaged_before_the_admission(tmp_path):
 
 
 def test_reads_wait_until_the_dict_is_back(trio):
-    """That also holds after a restart, and even if the record of the repair is damaged."""
+    """Until a member under repair has received the data, its reads time out instead of showing an empty dict. That
+    holds after a restart too, even if the record of the repair is damaged."""
     damage_database(trio.path)
     send = Replication._send_entries
 
@@ -265,8 +280,11 @@ def test_reads_wait_until_the_dict_is_back(trio):
 
 
 def test_an_interrupted_repair_never_founds_a_cluster(trio):
-    """It continues with the usual arguments, even if the old member was removed meanwhile."""
+    """An interrupted repair continues at the next start instead of creating a new cluster, even if the member was
+    removed in the meantime."""
     damage_database(trio.path)
+
+    # The invalid file name interrupts the repair.
     with mock.patch.object(steps, "NODE_FILES", (FILE_NAME, None)), pytest.raises(TypeError):
         trio.open()
     trio.refuses("repair=False.*next start continues", options=Options(repair=False))
@@ -277,7 +295,8 @@ def test_an_interrupted_repair_never_founds_a_cluster(trio):
 
 
 def test_what_a_node_refuses_by_itself(trio):
-    """Each refusal says why and what to do, and changes no file."""
+    """A damaged node refuses to repair itself with `repair=False`, without its own address, without disk space, or with
+    a damaged identity. Each error says why and what to do, and no file changes."""
     damage_database(trio.path)
     trio.refuses(r"Options\(repair=False\). Leave that out", options=Options(repair=False))
     trio.refuses("without address=.*give its address", address=None, peers=[])
@@ -292,7 +311,8 @@ def test_what_a_node_refuses_by_itself(trio):
 
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
-    """The write-ahead log of a killed node is not copied into the damaged database."""
+    """If a row has a wrong checksum and `repair=False`, opening fails and changes no file. In particular, the
+    write-ahead log of a killed node is not copied into the damaged database."""
     if killed:
         trio.kill("d['later'] = 1")
     file = trio.path / FILE_NAME
@@ -301,9 +321,10 @@ def test_a_refusal_after_a_bad_row_changes_no_file(trio, killed):
 
 
 def test_what_is_not_damage_is_not_repaired(trio):
-    """A newer release's file is refused as before. So is a diverged or superseded directory, even if it is damaged."""
+    """A database of a newer release is refused, not repaired. So is a diverged or superseded directory, even if it is
+    damaged."""
     with (trio.path / FILE_NAME).open("r+b") as file:
-        file.seek(60)
+        file.seek(60)  # the offset of `user_version` in SQLite's header
         file.write((99).to_bytes(4))
     trio.refuses("a newer release")
     damage_database(trio.path)
@@ -313,7 +334,8 @@ def test_what_is_not_damage_is_not_repaired(trio):
 
 
 def test_a_repair_needs_level_7(tmp_path):
-    """A cluster that can still be rolled back behaves like release 0.6.0."""
+    """Below feature level 7, a damaged member is not repaired, because the cluster can still be rolled back
+    to 0.6.0."""
     with Trio(tmp_path, options=Options(max_feature_level=6)) as trio:
         damage_database(trio.path)
         trio.refuses("feature level 7")
@@ -331,7 +353,7 @@ def test_a_repair_needs_a_healthy_majority(trio):
 
 
 def test_one_of_two_voters_is_not_repaired(trio):
-    """The other one is no majority."""
+    """In a cluster of two voters, a damaged member is not repaired, because the other voter alone is not a majority."""
     with trio.open():
         trio.first.remove_peer(trio.addresses[1])
     damage_database(trio.path)
@@ -339,14 +361,15 @@ def test_one_of_two_voters_is_not_repaired(trio):
 
 
 def test_a_removed_member_is_not_repaired(trio):
-    """Damage is no way back into the cluster."""
+    """A member that was removed can't get back into the cluster by repairing itself."""
     trio.first.remove_peer(trio.addresses[2])
     damage_database(trio.path)
     trio.refuses("probably removed", timeout=3)
 
 
 def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
-    """Their empty cluster has the same id and addresses."""
+    """If two of three members were wiped and have created an empty cluster with the same id and addresses, the damaged
+    third member refuses to repair itself from them."""
     for number, d in enumerate((trio.first, trio.second)):
         d.close()
         shutil.rmtree(trio.root / f"n{number}")
@@ -356,7 +379,8 @@ def test_two_wiped_founders_do_not_replace_the_last_copy(trio):
 
 
 def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
-    """It lacks an acknowledged write, although its log has grown longer than that of the damaged member."""
+    """A damaged member refuses to repair itself from a majority that lacks an acknowledged write, even if the
+    majority's log has grown longer than its own."""
     trio.first.close()
     trio.second.close()
     shutil.copytree(trio.root / "n0", trio.root / "older")
@@ -364,6 +388,8 @@ def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
         d["only here"] = 1
         applied = d.status().applied_index
         wait_until(lambda: read_mark(trio.path).applied >= applied, "the mark includes the write")
+
+    # Roll the first node back to before that write, and let its log grow past the last member's.
     shutil.rmtree(trio.root / "n0")
     (trio.root / "older").rename(trio.root / "n0")
     first = trio.open(0)
@@ -375,20 +401,22 @@ def test_a_majority_that_was_rolled_back_does_not_replace_the_last_copy(trio):
 
 
 def test_one_repair_a_day(trio, monkeypatch):
-    """A second damage calls for new hardware. A later repair keeps the files of both."""
+    """A member that is damaged again within a day refuses a repair and advises new hardware. A later repair keeps both
+    sets of damaged files."""
     damage_database(trio.path)
     with trio.open() as d:
         assert d["key"] == VALUE
     damage_database(trio.path)
     trio.refuses("less than a day ago.*new hardware")
-    monkeypatch.setattr(steps, "REST", 0.0)
+    monkeypatch.setattr(steps, "REST", 0.0)  # as if the day had passed
     assert trio.open()["key"] == VALUE
     assert len(list((trio.path / DAMAGED).rglob(FILE_NAME))) == 2
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_the_errors_of_a_wiped_member_name_the_cause(trio, share):
-    """It is not repaired, because its volume may just not be mounted."""
+    """A member whose directory is empty is not repaired, because its volume may just not be mounted. Its errors name
+    that cause instead of a missing majority."""
     shutil.rmtree(trio.path)
     d = trio.open(share=share)
     wait_until(lambda: "an operator" in (d.status().waiting_for or ""), "a peer has refused it")

@@ -10,7 +10,8 @@ from tests.support.internals import copy_of
 
 
 def test_ttls_are_encoded_in_steps(tmp_path, monkeypatch):
-    """Otherwise each program that starts would hold up all writes. Those made in between reach it through the log."""
+    """When a program connects, the node encodes the keys' deadlines a few at a time, so that writes are not held up.
+    Writes that are made in between still reach the program."""
     send = log_feed.LogFeed.send
     encode = coordination.encode_deadline
     steps = []

@@ -46,7 +46,7 @@ class RawClient(RawPeer):
         return self.heard
 
 
-def with_a_handler(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]:
+def hosts_and_requests(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]:
     """Two nodes, and the requests that clients have sent to the first one."""
     hosts = net.mesh(2, "plain")
     asked: list[tuple[int, msg.Request]] = []
@@ -57,18 +57,19 @@ def with_a_handler(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]
 
 
 def answer(host: Host, client: int, message: msg.Answer, last: bool = True) -> str:
+    """Send an answer to a client. Returns what happened to it: "sent", "full" or "gone"."""
     return host.wire.clients.answer(client, message.id, host.wire.clients.frame(message), last)
 
 
 def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A client's requests arrive in order, and each answer goes to the client that asked. The engine is not
     involved."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     caplog.clear()
     with Stranger(hosts[0]) as stranger:
-        three = [RawClient(net, stranger, hosts[0]) for _ in range(3)]
+        clients = [RawClient(net, stranger, hosts[0]) for _ in range(3)]
         for turn in range(1, 4):
-            for client in three:
+            for client in clients:
                 client.request(turn)
         net.run(lambda: len(asked) == 9)
         asked.sort(key=lambda each: each[1].id)  # a stable sort, so each client's requests stay in order
@@ -76,8 +77,8 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
             assert answer(hosts[0], number, msg.KeysAnswer(request.id, [b"%d" % number]), last=False) == "sent"
             assert answer(hosts[0], number, msg.DoneAnswer(request.id)) == "sent"
             assert answer(hosts[0], number, msg.DoneAnswer(request.id)) == "gone", "a request is ended once"
-        net.run(lambda: all(len(client.read()) == 6 for client in three))
-        for place, client in enumerate(three):
+        net.run(lambda: all(len(client.read()) == 6 for client in clients))
+        for place, client in enumerate(clients):
             assert client.heard[::2] == [msg.KeysAnswer(turn, [b"%d" % asked[place][0]]) for turn in (3, 2, 1)]
         assert hosts[0].heard == [] and len(hosts[0].events) == 1
         serves(net, hosts)
@@ -88,22 +89,25 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
 
 def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -> None:
     """While a client waits for an answer, the node pings it. An idle client is disconnected after a minute."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
         client.request(1)
         net.run(lambda: asked)
-        before = live_client(hosts[0]).taken
+        before = only_client_connection(hosts[0]).taken
         net.pass_time(20)
-        assert 35 < (live_client(hosts[0]).taken - before) / (4 + 1) < 45
+
+        # About 40 pings in 20 seconds, each of 4 + 1 bytes.
+        assert 35 < (only_client_connection(hosts[0]).taken - before) / (4 + 1) < 45
         answer(hosts[0], asked[0][0], msg.DoneAnswer(1))
         net.run(lambda: client.read())
+        # `net.run` returns the seconds that have passed.
         assert 58 < net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=70) < 62
         net.run(lambda: client.read() and client.gone)
         serves(net, hosts)
 
 
-def live_client(host: Host) -> sockets.SocketConnection:
+def only_client_connection(host: Host) -> sockets.SocketConnection:
     (client,) = host.wire.clients._clients.values()
     return client.connection
 
@@ -111,7 +115,7 @@ def live_client(host: Host) -> sockets.SocketConnection:
 @pytest.mark.parametrize("what", ["too many", "too large", "twice", "zero", "no handler"])
 def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
     """A client that sends too many or invalid requests gets an error and is disconnected. The next client is served."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     handler = hosts[0].wire.clients._listener
     if what == "no handler":
         hosts[0].wire.clients._listener = None
@@ -142,7 +146,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
 def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """If there are too many clients, those that have been idle longest are disconnected. One that waits for an answer
     stays."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     caplog.clear()
     with Stranger(hosts[0]) as stranger:
         waiting = RawClient(net, stranger, hosts[0])
@@ -160,7 +164,7 @@ def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixtu
 
 def test_busy_clients_keep_their_places(net: Net) -> None:
     """If all clients wait for answers, a new one is refused."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
         busy = [RawClient(net, stranger, hosts[0]) for _ in range(CLIENTS_MAX)]
         for client in busy:
@@ -177,12 +181,12 @@ def test_busy_clients_keep_their_places(net: Net) -> None:
 def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """Only a limited amount of data is queued for a client that doesn't read: further parts of answers are held back,
     and then the client is disconnected."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
         client.request(1)
         net.run(lambda: asked)
-        connection = live_client(hosts[0])
+        connection = only_client_connection(hosts[0])
         piece = msg.ChunkAnswer(1, 1 << 40, bytes(1_000_000))
         while answer(hosts[0], asked[0][0], piece, last=False) == "sent":
             net.round()
@@ -202,7 +206,8 @@ LARGE_REQUEST = frame(peer_messages.encode(msg.SetRequest(1, 1.0, b"key", bytes(
 LITTLE = 1024 * 1024  # for all clients together: room for one large frame, and little more
 
 
-def kept(host: Host) -> int:
+def bytes_buffered(host: Host) -> int:
+    """Return how many bytes the node holds for its connections, incoming and outgoing."""
     connections = [each for each in host.wire._connections.values() if not each.dead]
     return sum(each.session.held + each.queued for each in connections)
 
@@ -214,7 +219,7 @@ def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
 
     def sent() -> bool:
         nonlocal left
-        assert kept(host) <= host.wire.clients.room
+        assert bytes_buffered(host) <= host.wire.clients.room
         client.read()
         try:
             left = left[client.sock.send(left[:100_000]) :]
@@ -227,7 +232,7 @@ def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
     net.run(sent, seconds=60.0)
     for _ in range(300):  # data that the operating system still buffers
         net.round()
-        assert kept(host) <= host.wire.clients.room
+        assert bytes_buffered(host) <= host.wire.clients.room
 
 
 def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,25 +240,25 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
     request, the one that has been silent longest gets an error and is disconnected. Small requests are still answered,
     and members are not affected."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
-        small, patient, *halves = [RawClient(net, stranger, hosts[0]) for _ in range(5)]
+        small, barely_begun, *incomplete = [RawClient(net, stranger, hosts[0]) for _ in range(5)]
         begun = LARGE_REQUEST[:100]
-        push(net, hosts[0], patient, begun)
-        for number, half in enumerate(halves, 1):
-            push(net, hosts[0], half, LARGE_REQUEST[: LARGE - 1000])
+        push(net, hosts[0], barely_begun, begun)
+        for number, sender in enumerate(incomplete, 1):
+            push(net, hosts[0], sender, LARGE_REQUEST[: LARGE - 1000])
             small.request(number)
             net.run(lambda number=number: len(asked) == number)  # type: ignore[misc]
-        net.run(lambda: all(half.read() and half.gone for half in halves[:2]))
-        for half in halves[:2]:
+        net.run(lambda: all(sender.read() and sender.gone for sender in incomplete[:2]))
+        for sender in incomplete[:2]:
             assert (
-                isinstance(half.heard[-1], msg.FailedAnswer)
-                and "requests of all clients together take too much memory" in half.heard[-1].text
+                isinstance(sender.heard[-1], msg.FailedAnswer)
+                and "requests of all clients together take too much memory" in sender.heard[-1].text
             )
         whole = RawClient(net, stranger, hosts[0])
         push(net, hosts[0], whole, LARGE_REQUEST)
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
-        assert kept(hosts[0]) <= len(begun), "nothing is kept of a request that was heard"
+        assert bytes_buffered(hosts[0]) <= len(begun), "nothing is kept of a request that was heard"
         assert len(hosts[0].wire.clients) == 3, "a client that has sent little stays connected"
         serves(net, hosts)
 
@@ -261,7 +266,7 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
 def test_two_large_requests_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     """If two large requests arrive at the same time, and there is only room for one, that one is served."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
         two = [RawClient(net, stranger, hosts[0]) for _ in range(2)]
         for start in range(0, len(LARGE_REQUEST), 200_000):
@@ -275,7 +280,7 @@ def test_two_large_requests_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -
 def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """A request may arrive slowly, but if nothing arrives for a while, the client is disconnected, and the log says
     why."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     with Stranger(hosts[0]) as stranger:
         slow, stuck = (RawClient(net, stranger, hosts[0]) for _ in range(2))
         message = LARGE_REQUEST[:100] + b"x"
@@ -294,13 +299,13 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
     """Answers to clients that don't read use a limited amount of memory in total. A client that reads is still
     answered."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     room = 2 * MAX_FRAME
     hosts[0].wire.clients.room = room
     with Stranger(hosts[0]) as stranger:
-        reads, *deaf = [RawClient(net, stranger, hosts[0]) for _ in range(6)]
+        reader, *not_reading = [RawClient(net, stranger, hosts[0]) for _ in range(6)]
         for turn in range(1, 5):  # several times, because the operating system buffers some of the data
-            for client in deaf:
+            for client in not_reading:
                 try:
                     client.request(turn)
                 except OSError:
@@ -309,21 +314,21 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
             while asked:
                 number, request = asked.pop()
                 answer(hosts[0], number, msg.ValueAnswer(request.id, bytes(LARGE), 1))
-                assert kept(hosts[0]) <= room
+                assert bytes_buffered(hosts[0]) <= room
                 net.round()
         assert 1 <= len(hosts[0].wire.clients) < 6
-        reads.request(1)
+        reader.request(1)
         net.run(lambda: asked)
         assert answer(hosts[0], asked[0][0], msg.ValueAnswer(1, bytes(LARGE), 1)) == "sent"
-        assert kept(hosts[0]) <= room
-        net.run(lambda: reads.read())
-        assert isinstance(reads.heard[0], msg.ValueAnswer)
+        assert bytes_buffered(hosts[0]) <= room
+        net.run(lambda: reader.read())
+        assert isinstance(reader.heard[0], msg.ValueAnswer)
         serves(net, hosts)
 
 
 def test_a_request_that_is_over(net: Net) -> None:
     """`on_over` is called for a request when its timeout has expired, or when its client has disconnected."""
-    hosts, asked = with_a_handler(net)
+    hosts, asked = hosts_and_requests(net)
     over: list[int] = []
     hosts[0].wire.clients._listener.on_over = lambda client, request: over.append(request.id)
     with Stranger(hosts[0]) as stranger:

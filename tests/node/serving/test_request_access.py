@@ -45,17 +45,18 @@ PORT_TOKEN = "the-token-of-the-port-itself"
 
 @pytest.fixture
 def both(tmp_path):
+    """A node, and the access token "app" for it."""
     with node_and_token(tmp_path) as both:
         yield both
 
 
 def test_every_request_declares_what_it_touches():
-    """A new request needs a row in `TOUCHES`."""
+    """`TOUCHES`, the table by which tokens are checked, has a row for every type of request."""
     assert set(request_access.TOUCHES) == set(get_args(msg.Request))
 
 
 def test_a_request_that_declares_nothing_is_refused(both, monkeypatch):
-    """Forgetting a declaration opens nothing."""
+    """If a type of request is missing from `TOUCHES`, a token may not use it."""
     monkeypatch.delitem(request_access.TOUCHES, msg.GetRequest)
     with client_with(*both) as client, pytest.raises(AccessDenied, match="'app' may not use the request GetRequest"):
         client.request(msg.GetRequest, KEY, False)
@@ -71,7 +72,8 @@ def test_pages_span_the_prefixes(both):
 
 
 def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monkeypatch):
-    """It still learns the revision while others write. Nothing that is written after the revocation reaches it."""
+    """A token's watch gets events only for keys that the token may read; for other writes, it gets only the revision.
+    Revoking the token ends the watch before any later write, and disconnects the token's idle clients too."""
     monkeypatch.setattr(request_handler, "CHECK_INTERVAL", 0.02)
     node, token = both
     with client_with(node, token) as client, client_with(node, token) as idle:
@@ -91,7 +93,8 @@ def test_a_watch_shows_only_what_may_be_read_and_ends_with_its_token(both, monke
 
 
 def test_a_write_behind_the_revocation_is_refused(both, monkeypatch):
-    """The node has accepted the request while the token was valid, but the state machine has the last word."""
+    """If a token is revoked after the node has accepted a write but before it is applied, the state machine refuses the
+    write."""
     node, token = both
 
     def check_then_revoke(*arguments):
@@ -105,7 +108,8 @@ def test_a_write_behind_the_revocation_is_refused(both, monkeypatch):
 
 
 def test_a_token_cannot_crowd_out_others(both, monkeypatch):
-    """With all the connections and threads that it can get, an operator and another token are still served."""
+    """If one token takes all the connections and watch threads that it can get, an operator and another token are still
+    served."""
     monkeypatch.setattr(admission, "CLIENTS_MAX", 8)
     monkeypatch.setitem(request_handler.TOKEN_POOLS, "watches", 4)
     node, token = both
@@ -126,9 +130,10 @@ def test_a_token_cannot_crowd_out_others(both, monkeypatch):
 
 
 def test_large_requests_are_not_decoded(both, monkeypatch):
-    """Decoded data can be many times larger. Of a large value, only the structure is checked. The rest is refused."""
+    """The node doesn't decode a token's large requests, because decoded data can be many times larger. It checks only
+    the structure of a large value, and refuses a huge increment or too many entries."""
     node, token = both
-    monkeypatch.setattr(request_handler, "decode", None)
+    monkeypatch.setattr(request_handler, "decode", None)  # any attempt to decode would fail
     value = ["x" * 1000] * 300
     entry = msg.EncodedEntry(KEY, encode(bytes(200)))
     with client_with(node, token) as client:
@@ -146,7 +151,8 @@ def test_large_requests_are_not_decoded(both, monkeypatch):
 
 
 def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
-    """A set of numbers with the same hash would hold the GIL for minutes. Over HTTP, it still reads as a list."""
+    """The node never builds a large set that a token has sent, because numbers with the same hash would hold the GIL
+    for minutes. Over HTTP, the set can still be read, as a list."""
     node, token = both
     numbers = {number * (2**61 - 1) for number in range(3000)}
     built = []
@@ -167,7 +173,8 @@ def test_a_node_hashes_no_large_value_of_a_token(both, monkeypatch):
 
 @pytest.mark.parametrize("with_access_token", [True, False])
 def test_no_value_of_a_token_holds_up_the_http_port(both, monkeypatch, with_access_token):
-    """A large value is converted in a thread. A huge int would hold the GIL even there, so nobody gets it."""
+    """The HTTP server converts a large value to JSON in a separate thread. It refuses to show a huge int, whose
+    conversion would hold the GIL even there."""
     node, token = both
     token = token if with_access_token else PORT_TOKEN
     node.update({"app/large": [*range(10_000)], "app/huge": [2**600_000]})
@@ -190,7 +197,8 @@ def store_what_nobody_can_decode(node):
 
 @pytest.mark.parametrize("with_access_token", [True, False])
 def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both, with_access_token):
-    """If it ended the stream, the client would reconnect and meet the same value again."""
+    """An HTTP watch marks a value that can't be decoded as `unshown`, and continues. If the stream ended, the client
+    would reconnect and meet the same value again."""
     node, token = both
     token = token if with_access_token else PORT_TOKEN
     with serving(node, token=PORT_TOKEN) as (port, _), EventSource(port, token=token) as watch:
@@ -201,8 +209,8 @@ def test_an_http_watch_gets_past_a_value_that_nobody_can_decode(both, with_acces
 
 
 def test_a_cluster_without_tokens_serves_values_as_it_always_has(tmp_path):
-    """Callers get an int of any size, and wait for their turn however many want a large value. A value that can't be
-    decoded ends a watch."""
+    """Without access tokens, the HTTP server returns an int of any size, and converts any number of large values in
+    turn. A value that can't be decoded ends a watch with an error."""
 
     async def convert_many():
         with closing(StoredValues(node)) as values:
@@ -219,7 +227,8 @@ def test_a_cluster_without_tokens_serves_values_as_it_always_has(tmp_path):
 
 
 def test_untrusted_values_have_the_same_json():
-    """What JSON can't represent is refused as before."""
+    """`decode_untrusted` returns values that have the same JSON as the originals. Dict keys that JSON can't represent,
+    and malformed data, raise errors."""
     padding = "x" * decoding.HASHED_MAX
     value = [padding, {"a": (1, {2, (3,)}), "\ud800": frozenset("ab")}, datetime.date(2030, 1, 2), 10**30, b"", None]
     assert to_json(decode_untrusted(encode(value))) == to_json(value)
@@ -234,7 +243,8 @@ def test_untrusted_values_have_the_same_json():
 
 
 def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, monkeypatch):
-    """The node must decode them, whether they are written or read."""
+    """With a custom codec, the node has to decode a token's large values on both writes and reads. It holds a lock
+    while it does, so that only one is converted at a time."""
     locked = []
 
     class Codec:
@@ -256,7 +266,8 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
 
 
 def test_writes_for_tokens_do_little_work_in_one_entry(both):
-    """However many arrive at once, as they can over HTTP, they don't hold up the nodes or return too much together."""
+    """Many concurrent writes for one token are spread over several log entries, so that no single entry holds up the
+    nodes."""
     node, token = both
 
     async def write_all():
@@ -269,7 +280,8 @@ def test_writes_for_tokens_do_little_work_in_one_entry(both):
 
 
 def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
-    """`--node a,b` and `watch` rely on this, also with a token that may read no key."""
+    """`Client.is_current` is true while the node has a majority, and false after it has lost it. That works even with a
+    token that may read no key."""
     with (
         cluster(tmp_path, 2, secret=SECRET, options=QUICK, timeout=60) as (node, other),
         client_with(node, node.create_token("nothing")) as client,
@@ -280,7 +292,8 @@ def test_a_client_can_tell_whether_its_node_is_current(tmp_path):
 
 
 def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
-    """Without a leader, the reads that check its revision would pile up. HTTP uses the dict's own watches."""
+    """Closing a watch that starts at a future revision abandons the read that checks that revision, for a dict's own
+    watch and for a client's. Without a leader, such reads would otherwise pile up."""
     node = both[0]
     reads = []
     monkeypatch.setattr(node._core.copy.reads, "submit", reads.append)
@@ -292,7 +305,8 @@ def test_a_watch_that_is_ahead_leaves_no_read_behind(both, monkeypatch):
 
 
 def test_waiting_requests_use_only_a_share_of_the_memory(both, monkeypatch):
-    """That includes requests that will be refused, and the lists in them."""
+    """A token's request that needs more than its share of the node's memory is rejected. Lists in the request count,
+    even if the token may not make that request at all."""
     monkeypatch.setattr(wire_of(both[0]).clients, "room", 100_000)
     with client_with(*both) as client, pytest.raises(ReplidictError, match="too much at once"):
         client.request(msg.CreateTokenRequest, "name", "id", b"", ["x" * 1000] * 90, [], None)
@@ -306,13 +320,13 @@ TEXTS += [key_of(f"{prefix}jobs/", number) for prefix in ("app/", "other/") for 
 OBJECTS = [*TEXTS, None, 1, 1.5, float("nan"), 10**400, ("app/", 1), b"app/key", "app/\ud800", [[]] * 5000]
 
 
-def made_up(kind, chance, name=""):
+def random_value(kind, chance, name=""):
     """Return a random value of a type that msgspec has described."""
     match kind:
         case inspect.UnionType():
-            return made_up(chance.choice(kind.types), chance, name)
+            return random_value(chance.choice(kind.types), chance, name)
         case inspect.BytesType() if name == "entries":
-            return msg.encode_entries(made_up(inspect.type_info(list[msg.EncodedEntry]), chance))
+            return msg.encode_entries(random_value(inspect.type_info(list[msg.EncodedEntry]), chance))
         case inspect.BytesType():
             data = encode(chance.choice(OBJECTS))
             return chance.choice([data] * 6 + [data[:-1], data + b"\0", chance.randbytes(3), chance.randbytes(5000)])
@@ -327,18 +341,19 @@ def made_up(kind, chance, name=""):
         case inspect.LiteralType():
             return chance.choice(kind.values)
         case inspect.ListType():
-            return [made_up(kind.item_type, chance) for _ in range(chance.randrange(3))]
+            return [random_value(kind.item_type, chance) for _ in range(chance.randrange(3))]
         case inspect.TupleType():
-            return tuple(made_up(each, chance) for each in kind.item_types)
+            return tuple(random_value(each, chance) for each in kind.item_types)
         case inspect.DictType():
             return {}
         case inspect.StructType():
-            return kind.cls(*(made_up(field.type, chance, field.name) for field in kind.fields))
+            return kind.cls(*(random_value(field.type, chance, field.name) for field in kind.fields))
     assert isinstance(kind, inspect.NoneType), kind
     return None
 
 
 def answers_to(client, kind, fields):
+    """Send a request and return its answers. Of a watch, which never ends, only the first is returned."""
     if not isinstance(kind.answer, type) or not issubclass(kind.answer, msg.PartialAnswer):
         return [client.request(kind, *fields)]
     answers = client.stream(kind, *fields)
@@ -355,7 +370,7 @@ def test_any_requests(both, caplog, seed):
     served = set()
     client = client_with(node, token)
     for kind in get_args(msg.Request) * 25:
-        fields = [made_up(field.type, chance, field.name) for field in inspect.type_info(kind).fields[2:]]
+        fields = [random_value(field.type, chance, field.name) for field in inspect.type_info(kind).fields[2:]]
         if client.lost:
             client = client_with(node, token)
         try:
@@ -366,13 +381,16 @@ def test_any_requests(both, caplog, seed):
         assert HIDDEN.encode() not in shown, (kind, fields)
     client.close()
     assert of_others(node) == before
+
+    # Many types of request were served, but none that is reserved for operators.
     assert len(served) > 15 and not any(kind.pool == "changes" or "Token" in kind.__name__ for kind in served)
     assert not served & {msg.BackupRequest, msg.DiscoverRequest, msg.SupersedeRequest}
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
 def test_any_bytes(both, caplog):
-    """A frame that is not a request ends only its own connection."""
+    """Malformed and corrupted frames from a token's client change no keys of others, and cause no error in the node's
+    log."""
     node, token = both
     chance = random.Random(0)
     before = of_others(node)

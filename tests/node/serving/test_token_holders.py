@@ -57,17 +57,18 @@ def connect(node, token, **arguments):
 
 
 def holder_of(node, token):
+    """Return a raw client that holds the token and sends protocol messages itself."""
     return Holder(node.status().address, token)
 
 
 def test_every_query_and_message_declares_what_it_touches():
-    """A new one needs a row in these tables. Until then, it is refused."""
+    """The tables by which tokens are checked have a row for every type of query and message."""
     assert token_answers.TOUCHES.keys() == set(get_args(q.Query))
     assert MESSAGES.keys() == set(get_args(msg.FromConnected))
 
 
 def test_no_query_of_a_token_falls_through(d, monkeypatch):
-    """One without a rule is refused, and so is one whose rule neither checks nor filters anything."""
+    """A token's query is refused if it has no rule, or if its rule neither checks nor filters anything."""
     access = Access("app", ("own/",), ())
     rules = token_answers.TOUCHES
     monkeypatch.setitem(rules, q.Pairs, rules[q.Pairs]._replace(answer=token_answers._in_full))
@@ -78,7 +79,8 @@ def test_no_query_of_a_token_falls_through(d, monkeypatch):
 
 
 def test_tokens_are_created_listed_and_revoked(any_dict):
-    """A name is taken until its token is revoked. A sub-dict's tokens stay under its prefix."""
+    """`tokens()` lists the tokens, and a sub-dict's token stays under its prefix. Invalid arguments are refused, and a
+    name is taken until its token is revoked."""
     d = any_dict
     first = d.create_token("web", read=["flags/", "config/"], write="web/")
     d.sub("team/").create_token("ci", write=["", "builds/"], ttl=3600)
@@ -89,11 +91,12 @@ def test_tokens_are_created_listed_and_revoked(any_dict):
         with pytest.raises(ValueError):
             d.create_token(**arguments)
     assert d.revoke_token("web") and not d.revoke_token("web") and d.create_token("web") != first
-    assert len(d) == d.revision == 0
+    assert len(d) == d.revision == 0  # tokens are not keys, and use no revision
 
 
 def test_the_copy_has_what_may_be_read(node, token):
-    """So it can be listed without a node. With the prefix "", that includes the keys that are not str."""
+    """A dict that connects with a token copies exactly the keys that it may read, and can list them after the node has
+    stopped. The prefix "" also covers keys that are not strings."""
     node.update({"flags/a": 1, "other/a": 2, 7: 3})
     with connect(node, token) as d, connect(node, node.create_token("all", read="")) as everything:
         with node.lease(600) as lease, d.watch() as watch:
@@ -108,13 +111,16 @@ def test_the_copy_has_what_may_be_read(node, token):
 
 
 def test_transactions_that_conflict_get_through(node, token):
-    """They queue for the locks of their own keys, and do without those of keys that they may only read."""
+    """A token's transaction commits in the end despite repeated conflicts, both on keys that it may write and on keys
+    that it may only read."""
     node.update({"flags/n": 0, "own/n": 0})
     runs = []
 
     def body(t):
         runs.append(len(t.sub("o")) + t["flags/n"])
         t["own/n"] += 1
+
+        # Cause nine conflicts: four on the writable key, then five on the read-only one.
         if len(runs) < 10:
             other.increment("own/n" if len(runs) < 5 else "flags/n")
         other.increment("other/n")
@@ -125,7 +131,8 @@ def test_transactions_that_conflict_get_through(node, token):
 
 
 def test_a_refused_lease_fails_the_call_that_needs_it(node, token, monkeypatch):
-    """Nothing tries again for ever."""
+    """If a token may open no more leases, each call that needs one raises `AccessDenied` instead of
+    retrying forever."""
     monkeypatch.setattr(guard, "LEASES_MAX", 0)
     with connect(node, token) as d:
         for call in (d.lease, d.lock("own/a").acquire, d.queue("own/q/").get, lambda: d.register("own/a", 1)):
@@ -134,7 +141,8 @@ def test_a_refused_lease_fails_the_call_that_needs_it(node, token, monkeypatch):
 
 
 def test_a_holder_never_gets_the_log_or_another_session(node, token):
-    """The node doesn't repeat another program's results, and doesn't let the holder take its next turn."""
+    """A token's client can't follow the raw log, write in another program's session, see digests, or forward internal
+    commands. It never receives another program's result."""
     node["other/a"] = CANARY
     assert node.pop("other/a") == CANARY
     [(number, session)] = node_of(node).machine.sessions.items()
@@ -149,11 +157,14 @@ def test_a_holder_never_gets_the_log_or_another_session(node, token):
         statuses = [each.status for each in holder.messages if isinstance(each, msg.NodeStatus)]
         assert statuses and not any(each.digest for each in (member, *statuses)) and node.status().digest
         holder.send(msg.Forward(cmd.encode(cmd.Tick(2**60))))
+
+        # The node ends the connection.
         assert holder.until(lambda: False) is None and CANARY.encode() not in holder.received
 
 
 def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, token):
-    """It doesn't get their numbers, and knowing one doesn't help, also not on a side connection."""
+    """A token's client is not told the ids of other programs' leases and lock requests. If it knows them anyway, it can
+    neither follow nor renew them, even on a second connection."""
     node.queue("other/q/").put(CANARY)
     node.queue("flags/q/").put(1)
     with node.lease(600) as lease, node.lock("flags/lock"), node.queue("other/q/").get(), node.queue("flags/q/").get():
@@ -174,7 +185,8 @@ def test_a_holder_learns_nothing_of_the_leases_and_requests_of_others(node, toke
 
 
 def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
-    """The other writes of the batch are applied."""
+    """In a token's batch, writes with malformed or oversized keys or values fail with `EncodingError`. The valid write
+    in the same batch is applied."""
     key = encode_key("own/a")
     value = encode(1)
     options = Options()
@@ -188,7 +200,8 @@ def test_keys_and_values_that_no_program_could_read_are_refused(node, token):
 
 
 def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
-    """A program spreads them over several batches. A client that doesn't is disconnected."""
+    """A connected dict spreads many prefix deletions over several batches, because each one searches all keys. A raw
+    client that sends them in one batch is disconnected."""
     clear = cmd.DeletePrefix("own/")
     with connect(node, token) as d:
         with standing_still(d):
@@ -200,7 +213,8 @@ def test_one_entry_has_only_a_few_searches_of_all_keys(node, token):
 
 
 def test_one_call_names_a_limited_number_of_keys(node, token):
-    """The call is refused, and the program goes on. A long key that is not a str counts as many."""
+    """A token's transaction or query that names too many keys is refused, and the connection stays usable. A long key
+    that is not a string counts as many keys."""
     with connect(node, node.create_token("all", write=""), copy=False) as d:
         for refused in ({(n, bytes(4000)): 1 for n in range(3)}, dict.fromkeys(range(6001))):
             with pytest.raises(EncodingError, match="at most 6,000 keys"):
@@ -215,7 +229,8 @@ def test_one_call_names_a_limited_number_of_keys(node, token):
 
 @pytest.mark.parametrize("keys", [[*map(str, range(6001))], [(n, bytes(4080)) for n in range(3)]], ids=["many", "long"])
 def test_calls_that_need_not_be_atomic_are_split(node, keys):
-    """Each step is one revision, and fits in a batch."""
+    """With a token, `update`, `set_many` and `delete_many` split keys that exceed the limit of one batch into several
+    writes. Each write is one revision."""
     with connect(node, node.create_token("all", write=""), copy=False) as d:
         d.update(dict.fromkeys(keys, 1))
         assert d.revision == 2
@@ -224,14 +239,16 @@ def test_calls_that_need_not_be_atomic_are_split(node, keys):
 
 
 def test_a_forked_child_keeps_to_the_limits_of_a_batch(node, token):
-    """Otherwise the node would disconnect it each time that it sends the batch."""
+    """In a forked child, a token's `set_many` still splits too many keys into two batches. Otherwise the node would
+    disconnect the child at every attempt."""
     pairs = {f"own/{n}": 1 for n in range(6001)}
     with connect(node, token, copy=False) as d:
         assert in_child(lambda: d.set_many(pairs, timeout=30)) == "2"
 
 
 def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
-    """Both send fewer of them at a time."""
+    """With a token, `revert` and the `import` command succeed for long tuple keys, each of which counts as many keys
+    towards the limit of a batch."""
     token = node.create_token("all", write="")
     content = {(n, bytes(4000)): n for n in range(3)}
     node.update(content)
@@ -247,7 +264,8 @@ def test_a_token_reverts_and_imports_keys_that_count_as_several(node, tmp_path):
 
 
 def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
-    """A set or a huge number in it would take most of a second. Each call is refused, and the program goes on."""
+    """The node refuses a token's call with a long key that is neither a string nor bytes, without decoding the key,
+    which could take most of a second. The connection stays usable."""
     token = node.create_token("all", write="")
     key = (1.5, 2**40_000)
     with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
@@ -255,7 +273,7 @@ def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
             with pytest.raises(ReplidictError, match="over 4,096 bytes"):
                 call(key)
         d.update(dict.fromkeys([bytes(5000), "x" * 5000, "\ud800" * 5000], 1))
-        monkeypatch.delattr(equality, "_Comparables")
+        monkeypatch.delattr(equality, "_Comparables")  # from here on, decoding a key for comparison would fail
         encoded = encode_key(key)
         holder.connect(msg.Subscribe([msg.Watched(1, encoded, None, 0)], [(2, encoded)])).open_session()
         assert "over 4,096 bytes" in holder.write(cmd.Delete(encoded))[0]
@@ -264,13 +282,15 @@ def test_a_node_decodes_no_long_key_that_is_not_text(node, monkeypatch):
 
 
 def test_equal_keys_get_one_row(node):
-    """Otherwise a short query could ask for thousands of copies of a large value."""
+    """A query that names the same key several times (0, 0.0, False) gets one row. Otherwise a short query could ask for
+    thousands of copies of a large value."""
     node[0] = 1
     with holder_of(node, node.create_token("reader", read="")) as holder:
         assert len(holder.connect(EVERYTHING).ask(q.Find([*map(encode_key, (0, 0.0, False, 0))])).rows) == 1
 
 
 def forwarded(*operations):
+    """Return the message that forwards these operations to the node as one batch."""
     return msg.Forward(cmd.encode(cmd.Batch(2**40, 1, 0, list(operations))))
 
 
@@ -289,15 +309,19 @@ TOO_MUCH = {
 
 @pytest.mark.parametrize("what", TOO_MUCH)
 def test_a_message_that_would_hold_up_the_node_ends_the_connection(node, token, what):
-    """Tiny elements take far more time and memory than their bytes."""
+    """The node disconnects a token's client that sends a message with too many elements. Tiny elements take far more
+    time and memory than their size suggests."""
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).send(TOO_MUCH[what]())
+
+        # None means that the connection has ended
         assert holder.ask(q.NOTHING_BUT_ORDER) is None
 
 
 @pytest.mark.parametrize("by_writing", [True, False])
 def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_writing):
-    """The node keeps them in hash tables until the process has read the next update."""
+    """The node disconnects a token's client that names more than `IDS_MAX` lease ids between two updates. The count
+    starts again after each update."""
     monkeypatch.setattr(token_feed, "IDS_MAX", 3)
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
@@ -310,10 +334,13 @@ def test_ids_do_not_pile_up_between_two_updates(node, token, monkeypatch, by_wri
 
 
 def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
-    """A program resends its batches whenever the leader changes. This one stays pending, because it follows a gap."""
+    """A program resends its batches whenever the leader changes. The lease ids in a resent batch count only once
+    towards `IDS_MAX`, so the connection stays open."""
     monkeypatch.setattr(token_feed, "IDS_MAX", 3)
     with holder_of(node, token) as holder:
         holder.connect(EVERYTHING).open_session()
+
+        # This batch stays pending, because batch 1 was never sent.
         batch = cmd.Batch(holder.session, 2, 0, [cmd.OpenLease(lease, 600_000) for lease in (1, 2)])
         with standing_still(node):
             for _ in range(3):
@@ -322,7 +349,8 @@ def test_the_ids_of_a_resent_batch_count_once(node, token, monkeypatch):
 
 
 def test_a_program_reconnects_however_many_leases_it_has_asked_for(node, token, tmp_path, monkeypatch):
-    """It keeps the lease that it had, and is told of each new one that is granted."""
+    """A program that has asked for more leases than `IDS_MAX` while its node was down can still reconnect. It keeps its
+    old lease, and all the new ones are granted."""
     monkeypatch.setattr("replidict.node.serving.token_holders.IDS_MAX", 3)
     monkeypatch.setattr("replidict.client.partial_copy.LEASES_MAX", 2)
     address = node.status().address
@@ -338,7 +366,8 @@ def test_a_program_reconnects_however_many_leases_it_has_asked_for(node, token, 
 
 
 def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkeypatch):
-    """Otherwise it could have more pending requests than a node lets it name when it reconnects."""
+    """A program with a token raises `AccessDenied` itself if it would hold or await too many locks. Otherwise it could
+    have more requests than a node lets it name when it reconnects."""
     monkeypatch.setattr("replidict.local_copy.locks.REQUESTS_MAX", 2)
     with connect(node, token) as d, d.lock("own/a"):
         with d.lock("own/b"), pytest.raises(AccessDenied, match="holds or awaits 2 locks and jobs"):
@@ -349,18 +378,21 @@ def test_a_program_refuses_a_request_beyond_the_limit_itself(node, token, monkey
 
 @pytest.mark.parametrize("part", [1, -1, 300, 2**40, 1.5, None, "x" * 9, "x" * 300, bytes(9), 2**70, [], {}])
 def test_parts_are_counted_without_decoding(part):
-    """A container counts as one part, besides its elements."""
+    """`has_more_parts` counts an encoded list of 20 elements as 21 parts: one for the list, and one for
+    each element."""
     data = encode([part] * 20)
     assert has_more_parts(data, 20) and not has_more_parts(data, 21)
 
 
 def test_a_node_does_not_decode_a_value_to_check_it():
-    """Decoding can take seconds. This extension is unknown, which only decoding would show."""
+    """`is_value` checks only the structure, because decoding can take seconds. So it accepts an unknown MessagePack
+    extension, which decoding would reject."""
     assert is_value(b"\xd4\x63\x00")
 
 
 def test_other_processes_hear_of_only_a_few_locks_of_transactions(node, token):
-    """Every update lists them, so a token could otherwise make each one megabytes long."""
+    """A token's process is told of at most `TRANSACT_LOCKS_MAX` transaction locks, and of none with a very long name.
+    Otherwise another token could make every update megabytes long."""
     names = [lock_of(f"own/{n}") for n in range(2 * TRANSACT_LOCKS_MAX)]
     names.insert(0, f"{TRANSACT_LOCK} 'own/{'x' * 900}'")
     with connect(node, node.create_token("all", write=""), copy=False) as d, holder_of(node, token) as holder:
@@ -372,7 +404,8 @@ def test_other_processes_hear_of_only_a_few_locks_of_transactions(node, token):
 
 
 def test_revert_is_refused_whole(node, token, tmp_path):
-    """Like `clear`, it needs all of the dict or sub-dict. Keys that the token can't see would seem to be missing."""
+    """`revert` needs a token that covers the whole dict or sub-dict, because keys that the token can't see would seem
+    to be missing."""
     node["other/a"] = 1
     past = Archive(node.backup(tmp_path / "backup").path).at()
     with connect(node, token) as d:
@@ -384,7 +417,9 @@ def test_revert_is_refused_whole(node, token, tmp_path):
 
 
 def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypatch):
-    """Other reads of the token go on."""
+    """When a token has used up its CPU time for checking key ranges, its next such query times out. Its other queries
+    are still answered."""
+    # Each check seems to take 1000 seconds.
     monkeypatch.setattr(token_feed, "thread_time", count(step=1000).__next__)
     query = q.Find([], q.Expected([], None, [(KeyRange("o"), 0, 0)]))
     with holder_of(node, token) as holder:
@@ -393,7 +428,8 @@ def test_checking_ranges_takes_a_limited_share_of_the_node(node, token, monkeypa
 
 
 def test_compare_and_set_of_a_large_value(node, token):
-    """The state machine would only compare its bytes, so the program compares it."""
+    """With a token, `compare_and_set` matches a large value that is equal but encoded differently. The program compares
+    it, because the state machine would only compare the bytes."""
     node["own/a"] = {"n": 1, "text": "x" * guard.COMPARED_MAX}
     with connect(node, token) as d:
         assert d.compare_and_set("own/a", {"text": "x" * guard.COMPARED_MAX, "n": 1.0}, 2)
@@ -410,7 +446,8 @@ FLOODS = {
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("flood", FLOODS)
 def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, caplog, flood):
-    """What it has made the node hold is then free again for the token's other processes."""
+    """A token's client that floods the node and never reads is disconnected. The memory that it used is free again, and
+    the token's other processes keep working."""
     monkeypatch.setattr(token_feed, "ALLOWANCE_BYTES", 2**19)
     node.update({f"own/{name}": bytes(2**22 - 100) for name in ("large", *"abcdefg")})
     with connect(node, token, copy=False) as d, holder_of(node, token) as holder:
@@ -424,7 +461,8 @@ def test_a_holder_that_never_reads_is_disconnected(node, token, monkeypatch, cap
 
 
 def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeypatch, caplog):
-    """Each holds large values in the node's memory. One that stalls makes way for the token's other processes."""
+    """If too many processes of a token have a backlog of unsent data, the node disconnects a stalled one. The token's
+    other processes keep working."""
     monkeypatch.setattr(token_feed, "BACKLOGS_MAX", 1)
     monkeypatch.setattr(token_feed, "STALLED", 0.2)
     node.update({f"own/{n}": bytes(2**22 - 100) for n in range(8)})
@@ -438,7 +476,8 @@ def test_only_a_few_processes_of_a_token_may_have_a_backlog(node, token, monkeyp
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REPLIDICT_FUZZ_SEEDS", "2"))))
 def test_random_messages(node, token, seed, caplog):
-    """Whatever a holder sends, the node lives, nothing outside changes, and no hidden byte comes back."""
+    """Whatever random messages a token's client sends, the node keeps running, nothing outside the token's prefix
+    changes, and no hidden data is sent back."""
     node.update({"other/a": CANARY, f"other/{CANARY}": 1, 7: CANARY, None: CANARY, "flags/a": 1})
     node.queue("other/q/").put(CANARY, unique=CANARY)
     node.queue(f"other/{CANARY}/").put(1)
@@ -470,11 +509,11 @@ def test_random_messages(node, token, seed, caplog):
     assert not copy.history.waiters.opened and not [each for each in caplog.records if each.levelno >= logging.ERROR]
     address = node.status().address
     node.close()
-    with ReplicatedDict(runner_of(node).path, address=address, secret=SECRET) as again:
-        assert again["other/a"] == CANARY, "it has checked its digest, and read every row"
+    with ReplicatedDict(runner_of(node).path, address=address, secret=SECRET) as reopened:
+        assert reopened["other/a"] == CANARY, "it has checked its digest, and read every row"
 
 
-def stopped(d):
+def stop_event(d):
     """Return an event that is set when the dict stops."""
     event = threading.Event()
     d.on_stop(lambda error: event.set())
@@ -482,7 +521,8 @@ def stopped(d):
 
 
 def test_a_write_after_the_revocation_is_known_to_be_refused(node):
-    """It may be on its way when the process hears of the revocation. Its outcome is still not in doubt."""
+    """A write right after its token was revoked raises `AccessDenied` and is not applied. Its outcome is never reported
+    as unknown, even if it is in flight when the process hears of the revocation."""
     for _ in range(10):
         with connect(node, node.create_token("app", write="own/")) as d:
             d["own/a"] = 1
@@ -495,38 +535,46 @@ def test_a_write_after_the_revocation_is_known_to_be_refused(node):
 def test_revocation_and_expiry_across_a_failover(tmp_path):
     """Processes keep their token's locks through a failover, and stop on every member when the token ends."""
     with cluster(tmp_path, secret=SECRET, options=QUICK) as nodes, ExitStack() as stack:
-        old = leader_of(nodes)
-        rest = [node for node in nodes if node is not old]
-        tokens = [old.create_token("revoked", write="own/"), old.create_token("expired", write="own/", ttl=3600)]
+        old_leader = leader_of(nodes)
+        survivors = [node for node in nodes if node is not old_leader]
+        tokens = [
+            old_leader.create_token("revoked", write="own/"),
+            old_leader.create_token("expired", write="own/", ttl=3600),
+        ]
         revoked, expired = (
-            [stack.enter_context(connect(n, token, timeout=60)) for n in (old, *rest)] for token in tokens
+            [stack.enter_context(connect(n, token, timeout=60)) for n in (old_leader, *survivors)] for token in tokens
         )
         lock = revoked[0].lock("own/lock", ttl=600)
         assert lock.acquire(timeout=60)
         held = lock.held
-        runner_of(old).close(farewell=False)
-        leader_of(rest)
+
+        # The leader crashes. The lock is still held afterwards.
+        runner_of(old_leader).close(farewell=False)
+        leader_of(survivors)
         assert revoked[0].set("own/a", 1, fence=held)
-        assert rest[0].revoke_token("revoked", timeout=60)
-        assert all(stopped(d).wait(60) for d in revoked) and held.lost.is_set()
+
+        # Revoking one token stops only its own processes.
+        assert survivors[0].revoke_token("revoked", timeout=60)
+        assert all(stop_event(d).wait(60) for d in revoked) and held.lost.is_set()
         assert all(d.increment("own/n") for d in expired)
 
         def has_expired():
-            leader = node_of(leader_of(rest))
+            leader = node_of(leader_of(survivors))
             leader.call_and_wait(lambda: leader.cluster_clock.skip_to(3_700_000))
             return not leader.machine.coordination.tokens.by_id
 
         wait_until(has_expired, "an hour has passed")
-        assert all(stopped(d).wait(60) for d in expired)
+        assert all(stop_event(d).wait(60) for d in expired)
         for d in revoked + expired:
             assert isinstance(copy_of(d).failure, AccessDenied)
             with pytest.raises(AccessDenied):
                 d.get("own/a")
-        assert rest[1].tokens(timeout=60) == () and rest[1].leader("own/lock") is None
+        assert survivors[1].tokens(timeout=60) == () and survivors[1].leader("own/lock") is None
 
 
 def test_the_token_itself_appears_nowhere(node, tmp_path, caplog):
-    """The log names it when it is created, refused and revoked. A restore revives it, although no file has it."""
+    """The log names a token when it is created, refused and revoked, but no log line, repr or file contains the token
+    itself. The token still works with a restored backup."""
     caplog.set_level(logging.DEBUG, "replidict")
     token = node.create_token("app", write="own/")
     with connect(node, token) as d:

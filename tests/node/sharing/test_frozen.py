@@ -51,7 +51,8 @@ def test_pyinstaller(tmp_path):
 
 
 def test_other_frozen_programs_run_the_node_themselves(tmp_path, monkeypatch):
-    """Without the hook, the first program runs the node. When it closes its dict, another one takes over."""
+    """In a frozen program without the PyInstaller hook, the first dict runs the node in its own process. When that dict
+    is closed, another one takes over."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with opened(tmp_path / "d", timeout=0.0):
         assert running(tmp_path / "d") == os.getpid()

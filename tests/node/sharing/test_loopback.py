@@ -41,7 +41,7 @@ def as_on_windows(monkeypatch):
     monkeypatch.setattr(loopback, "IS_USED", True)
 
 
-def stranger(path):
+def connect_without_key(path):
     """Connect to the port of a directory, without proving anything."""
     port = int.from_bytes((path / loopback.NAME).read_bytes()[:2], "big")
     return socket.create_connection((loopback.HOST, port), WITHIN)
@@ -56,8 +56,8 @@ def is_disconnected(sock):
 
 
 def test_programs_share_a_dict_and_outlive_the_one_with_the_node(tmp_path):
-    """`share=True`, `attach` and the command's client all reach the node. When its program closes, another takes over,
-    and keeps its lock. In the end, the directory is free, and has no key."""
+    """`share=True`, `attach` and a `Client` all reach the same node. When the dict that runs the node closes, another
+    takes over, and locks are kept. In the end, the directory is unlocked and the key file is empty."""
     with opened(tmp_path) as first, opened(tmp_path) as second, ReplicatedDict.attach(tmp_path) as attached:
         assert [each.increment("n") for each in (first, second, attached)] == [1, 2, 3]
         with Client("here", security=Security("plain"), timeout=WITHIN, at=tmp_path) as client:
@@ -71,7 +71,8 @@ def test_programs_share_a_dict_and_outlive_the_one_with_the_node(tmp_path):
 
 
 def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
-    """Each write of the other programs is applied once, including those that were in flight."""
+    """If the program that runs the node is killed, each write of the other programs is applied exactly once, including
+    those in flight."""
     with ExitStack() as stack:
         command = [sys.executable, "-c", HOST, tmp_path]
         host = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
@@ -86,9 +87,10 @@ def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
 
 
 def test_a_process_without_the_key_cannot_attach(tmp_path, caplog):
-    """The node tells it nothing, whether it has a wrong key or skips the proof, and logs a warning."""
+    """The node disconnects a process that skips the proof or has a wrong key, tells it nothing, and logs a warning.
+    Only the owner can read the key file."""
     with served(tmp_path) as d:
-        with stranger(tmp_path) as sock:
+        with connect_without_key(tmp_path) as sock:
             sock.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "0.8.0", 1))) * 10)
             assert is_disconnected(sock)
         file = tmp_path / loopback.NAME
@@ -101,7 +103,8 @@ def test_a_process_without_the_key_cannot_attach(tmp_path, caplog):
 
 
 def test_another_users_key_is_named(tmp_path, monkeypatch):
-    """The file stays when that user's programs have ended, so the error says that it can be removed."""
+    """If the key file belongs to another user, the error says that it can be removed. The file stays after that user's
+    programs have ended."""
     monkeypatch.setattr(loopback, "call", Mock(side_effect=PermissionError))
     with pytest.raises(StorageError, match=f"you can remove {loopback.NAME}"):
         ReplicatedDict(tmp_path, share=True)
@@ -120,15 +123,17 @@ def test_a_program_does_not_trust_whoever_has_the_port_now(tmp_path):
 
 @pytest.mark.parametrize("limit", ["PROVE_WITHIN", "UNPROVEN_MAX"])
 def test_silent_callers_are_disconnected(tmp_path, monkeypatch, limit):
-    """The node waits for a proof only so long, and for only so many."""
+    """The node disconnects a caller that doesn't prove that it has the key, when a timeout expires or too many such
+    callers wait."""
     monkeypatch.setattr(loopback, "PROVE_WITHIN", 10 * WITHIN)
     monkeypatch.setattr(loopback, limit, 0)
-    with served(tmp_path), stranger(tmp_path) as sock:
+    with served(tmp_path), connect_without_key(tmp_path) as sock:
         assert is_disconnected(sock)
 
 
 def test_a_node_in_a_program_gives_way(tmp_path):
-    """A command's node makes room for a program's, and that one for `replidict serve`."""
+    """A command's provisional node hands the directory over to a program's node, and that one hands it over to
+    `replidict serve`. No write is lost."""
     with open_provisionally(tmp_path, QUICK, WITHIN) as command:
         command["n"] = 1
         assert is_provisional(tmp_path)
@@ -137,4 +142,4 @@ def test_a_node_in_a_program_gives_way(tmp_path):
             assert not is_provisional(tmp_path)
             assert command.increment("n") == 3
             command.close()
-            taken_over(tmp_path).close()
+            taken_over(tmp_path).close()  # opens the directory as `replidict serve` does

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 SECRET = "known to no other user"
 
 
-def program(path: Path, text: str) -> subprocess.Popen[bytes]:
+def start_program(path: Path, text: str) -> subprocess.Popen[bytes]:
     """Start a program with a shared dict `d` in its own process group, and wait until it is ready."""
     begin = (
         "import os, signal, sys, time\nfrom replidict import Options, ReplicatedDict\n"
@@ -82,7 +82,7 @@ def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
 @pytest.mark.parametrize("use", ["", "d['a'] = 1; "])
 def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
     """When the last program is killed, the node process ends by itself."""
-    with program(tmp_path / "d", f"{use}print('ready', flush=True); time.sleep(600)") as last:
+    with start_program(tmp_path / "d", f"{use}print('ready', flush=True); time.sleep(600)") as last:
         last.kill()
     wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
 
@@ -90,7 +90,7 @@ def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
 def test_an_unused_node_process_gives_up_the_directory(tmp_path: Path) -> None:
     """After the last program was killed, another one can open the directory without `share=True`: the node process
     gives it up."""
-    with program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
+    with start_program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
         with pytest.raises(StorageError, match="in use"):
             opened(tmp_path / "d", share=False)
         last.kill()
@@ -102,7 +102,7 @@ def test_a_removed_directory_is_not_created_again(tmp_path: Path) -> None:
     """If the directory is removed after the last program was killed, the node process ends, and does not create it
     again."""
     path = tmp_path / "d"
-    with program(path, "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
+    with start_program(path, "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
         last.kill()
     path.rename(tmp_path / "removed")
     wait_until(lambda: not node_processes(path), "it has ended")
@@ -121,7 +121,7 @@ except KeyboardInterrupt:
     d["last"] = 1
     d.close()
 """
-    with program(tmp_path / "d", text) as interrupted:
+    with start_program(tmp_path / "d", text) as interrupted:
         os.killpg(interrupted.pid, signal.SIGINT)
     assert interrupted.returncode == 0
     assert is_free(tmp_path / "d")
@@ -208,25 +208,31 @@ def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
     ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
     tls = TLS(cert=tmp_path / "pem", key=tmp_path / "pem", ca=tmp_path / "ca", names=["one"])
 
-    def warning(**arguments):
+    def settings_warned_about(**arguments):
         caplog.clear()
         opened(tmp_path / "d", **arguments).close()
         assert SECRET not in caplog.text
         return "".join(re.findall("this program's (.*) has no effect", caplog.text))
 
-    def node(**arguments):
+    def open_node(**arguments):
         if host == "serve":
             return served(tmp_path / "d", address=address, options=QUICK, **arguments)
         return opened(tmp_path / "d", address=address, **arguments)
 
-    with node(secret=SECRET):
-        assert warning() == warning(address=address, secret=SECRET.encode()) == ""
-        assert warning(address=address, secret=SECRET + "!") == warning(address=address) == "secret="
-        assert warning(address=address, tls=tls) == "tls=, secret="
-        assert warning(address=address, secret=SECRET, insecure=True, listen=address) == "listen=, insecure="
-    with node(tls=tls):
-        assert warning(address=address, tls=tls) == ""
-        assert warning(address=address, tls=replace(tls, names=["two"])) == "tls="
+    with open_node(secret=SECRET):
+        assert settings_warned_about() == settings_warned_about(address=address, secret=SECRET.encode()) == ""
+        assert (
+            settings_warned_about(address=address, secret=SECRET + "!")
+            == settings_warned_about(address=address)
+            == "secret="
+        )
+        assert settings_warned_about(address=address, tls=tls) == "tls=, secret="
+        assert (
+            settings_warned_about(address=address, secret=SECRET, insecure=True, listen=address) == "listen=, insecure="
+        )
+    with open_node(tls=tls):
+        assert settings_warned_about(address=address, tls=tls) == ""
+        assert settings_warned_about(address=address, tls=replace(tls, names=["two"])) == "tls="
 
 
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
@@ -319,26 +325,28 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
     forbids that. With `share=True` it can."""
     d: Dict = ReplicatedDict(tmp_path / "d", options=QUICK)
     d["a"] = 1
-    closed, close = os.pipe()
-    answer, say = os.pipe()
+
+    # Two pipes: one tells the child that the parent has closed the dict, and the other carries the child's report.
+    signal_read, signal_write = os.pipe()
+    report_read, report_write = os.pipe()
     child = os.fork()
     if not child:
-        os.close(close)
-        os.read(closed, 1)  # until the parent has closed the dict
+        os.close(signal_write)
+        os.read(signal_read, 1)  # until the parent has closed the dict
         try:
             opened(tmp_path / "d", share=False)
         except StorageError as error:
-            os.write(say, str(error).encode())
+            os.write(report_write, str(error).encode())
         with opened(tmp_path / "d") as shared:
-            os.write(say, f"; {shared['a']}".encode())
+            os.write(report_write, f"; {shared['a']}".encode())
         os._exit(0)
-    os.close(say)
+    os.close(report_write)
     d.close()
-    os.close(close)
-    with open(answer) as file:
+    os.close(signal_write)
+    with open(report_read) as file:
         assert re.search("forked while its parent had the node open.*share=True.*; 1$", file.read())
     os.waitpid(child, 0)
-    os.close(closed)
+    os.close(signal_read)
 
 
 def test_killed_again_and_again(tmp_path: Path) -> None:
@@ -372,7 +380,7 @@ for use in ("kill", "close"):
     assert children.read_text() == ""
 print("ready", flush=True)
 """
-    with program(tmp_path / "e", f"os.chdir({str(tmp_path)!r})\n{text}") as first:
+    with start_program(tmp_path / "e", f"os.chdir({str(tmp_path)!r})\n{text}") as first:
         pass
     assert first.returncode == 0
 
@@ -398,12 +406,13 @@ Store.commit = commit
         with pytest.raises(StorageError, match="no space left"):
             d["b"] = 1
         wait_until(lambda: bool(stopped), "on_stop is called")
-        with opened(tmp_path / "d") as again:
-            assert again["a"] == 1
+        with opened(tmp_path / "d") as reopened:
+            assert reopened["a"] == 1
 
 
 def test_a_program_waits_for_the_node_process_that_it_has_started(tmp_path, monkeypatch):
-    """No interpreter starts within this timeout."""
+    """Opening a shared dict waits for the node process that it has started, even if the timeout is too short for any
+    interpreter to start."""
     monkeypatch.setattr("replidict.node.sharing.attached_runner.GRACE", 60)
     with opened(tmp_path / "d", timeout=0.001) as d:
         assert d.set("a", 1, timeout=60) == 1

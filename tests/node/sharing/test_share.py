@@ -54,7 +54,7 @@ from tests.support.share import count, kept, kill_node, opened, running, served,
 pytestmark = pytest.mark.slow
 
 
-def role(d: Dict) -> str | None:
+def sharing_role(d: Dict) -> str | None:
     wait_until(lambda: d.status().leader is not None, "the node has reported its status")
     return d.status().sharing
 
@@ -85,13 +85,13 @@ def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
 def test_processes_share(tmp_path: Path, method: str) -> None:
     """Processes can share a dict however they were started. If the host leaves, another process becomes the host."""
     with worker(tmp_path / "d", method) as first, worker(tmp_path / "d", method) as second:
-        assert (first.do(role), second.do(role)) == ("host", "attached")
+        assert (first.do(sharing_role), second.do(sharing_role)) == ("host", "attached")
         first.do(methodcaller("set", "k", 1))
         assert second.do(count, "n", 3) == [1, 2, 3]
         assert first.do(methodcaller("status")).attached == (second.pid,)
         first.close()
         assert second.do(count, "n", 2) == [4, 5]
-        assert (second.do(methodcaller("get", "k")), second.do(role)) == (1, "host")
+        assert (second.do(methodcaller("get", "k")), second.do(sharing_role)) == (1, "host")
 
 
 def test_forked_children_attach(tmp_path: Path) -> None:
@@ -114,13 +114,13 @@ def before_attaching(root: Path, begin: Callable[[Dict], Awaitable[list[Any]]]) 
     attach = root / "d" / unix.NAME
     with opened(root / "d", timeout=10) as d:
         d["k"] = 1
-        away = attach.rename(root / "away")
+        moved_socket = attach.rename(root / "away")
 
         async def use() -> str:
-            asked = begin(d)
+            results = begin(d)
             await asyncio.sleep(0)  # each has begun
-            away.rename(attach)
-            return " ".join(type(each).__name__ for each in await asked)
+            moved_socket.rename(attach)
+            return " ".join(type(each).__name__ for each in await results)
 
         return in_child(lambda: asyncio.run(use()))
 
@@ -137,7 +137,8 @@ def test_coroutines_wait_for_the_copy_without_blocking(tmp_path: Path) -> None:
 
 
 def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Event streams that are requested before a forked child can reach the host count towards the limit."""
+    """Event streams that are requested before a forked child can reach the host count towards the limit. With a limit
+    of one, the second request is refused."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 1)
     monkeypatch.setattr(streams, "caller_of", lambda request: Caller(request.scope["dict"], Mock(), Mock(), None))
     request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
@@ -202,6 +203,7 @@ def test_a_dead_process_holds_no_lease(tmp_path: Path, restarted: bool) -> None:
 
 
 def _hold(d: Dict) -> None:
+    """Take a lease with the key "mine" and the lock "x", and keep both. Runs in a worker process."""
     lease = d.lease(60.0)
     lock = d.lock("x", ttl=60.0)
     assert lock.acquire()
@@ -413,8 +415,8 @@ def test_administration_of_an_attached_process(tmp_path: Path) -> None:
             other.remove_peer("127.0.0.1:9")
     with opened(tmp_path / "e") as host, opened(tmp_path / "e") as other:
         other["a"] = 1
-        made = other.backup(tmp_path / "backup")
-        assert (made.path, made.keys) == (tmp_path / "backup", 1)
+        backup = other.backup(tmp_path / "backup")
+        assert (backup.path, backup.keys) == (tmp_path / "backup", 1)
         with pytest.raises(FileExistsError):
             other.backup(tmp_path / "backup")
 
@@ -424,9 +426,9 @@ def test_the_host_is_a_process_that_uses_the_dict(tmp_path: Path) -> None:
     host. If it begins to use the dict, the other process remains the host."""
     with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
         assert second.get("a") is None
-        assert role(second) == "host"
+        assert sharing_role(second) == "host"
         assert first.get("a") is None
-        assert (role(first), role(second)) == ("attached", "host")
+        assert (sharing_role(first), sharing_role(second)) == ("attached", "host")
 
 
 def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -446,7 +448,8 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_busy_node_has_time_to_answer(tmp_path: Path) -> None:
-    """Even if the timeout is over. Otherwise, the error would claim that the dict is not shared."""
+    """A program with `timeout=0` can still attach to a node that is busy for a moment. Otherwise, the error would claim
+    that the dict is not shared."""
     with served(tmp_path / "d") as host:
         copy_of(host).call(partial(time.sleep, 0.2))
         with opened(tmp_path / "d", timeout=0) as d:
@@ -523,7 +526,7 @@ def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_an_answer_may_come_in_parts() -> None:
-    """An answer that arrives in two pieces is put together."""
+    """`unix.ask` reassembles an answer that arrives in two pieces."""
     ours, theirs = socket.socketpair()
     answer = frame(b"x" * 1000)
     with ours, theirs, ThreadPoolExecutor(1) as thread:

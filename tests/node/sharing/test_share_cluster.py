@@ -113,6 +113,7 @@ def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
             assert full.wait(LONG)
         for each in waiting:
             assert each.result(LONG) > 0
+        # Each of the 8 dicts has incremented once before.
         assert [int(d.increment("n")) for d in crowd] == list(range(9, 17))
 
 
@@ -131,8 +132,8 @@ def test_a_busy_process_hears_of_the_next_leader(nodes: list[Dict], monkeypatch:
 
 
 def test_bounded_reads_need_no_message(nodes: list[Dict]) -> None:
-    """A read with `max_staleness` sends no message if the node has recently said how fresh the copy is. Otherwise it
-    asks."""
+    """In an attached process, a read with `max_staleness` is served locally if the node has recently said how fresh the
+    copy is. Otherwise the read asks the node."""
     with attached_to(nodes[0]) as d:
         d["a"] = 1
         wait_until(lambda: copy_of(d).link.read_index.fresh_as_of > 0, "the node has said how fresh the copy is")
@@ -145,8 +146,8 @@ def test_bounded_reads_need_no_message(nodes: list[Dict]) -> None:
 
 
 def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
-    """A copy is known to be complete only up to the time that the node has named. If the copy has not yet applied the
-    entries that the node meant, its freshness is unknown."""
+    """An attached process knows that its copy is complete up to the time that the node has reported. If the copy has
+    not yet applied the entries that this report covers, its freshness is unknown."""
     with served(tmp_path / "d") as host, attached_to(host) as d:
         host["a"] = 1
         assert d["a"] == 1

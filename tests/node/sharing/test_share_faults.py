@@ -54,7 +54,7 @@ LARGE = bytes(4_000_000)
 
 
 @contextmanager
-def stopped(pid: int) -> Iterator[None]:
+def suspended_process(pid: int) -> Iterator[None]:
     """Suspend a process."""
     stop(pid)
     try:
@@ -72,7 +72,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
             d["a"] = 1
             set_timeout(d, 0.5)
             runner_of(d).cluster._timeout = 0.5
-            with stopped(host.pid):
+            with suspended_process(host.pid):
                 with pytest.raises(ReadTimeout):
                     d.get("a", linearizable=True)
                 with pytest.raises(ReplidictError, match="not answered within"):
@@ -165,11 +165,11 @@ def test_values_that_do_not_fit_on_the_disk_together(crowd: list[Dict]) -> None:
         d["small"] = 1
     written = [d.submit(number, LARGE) for number, d in enumerate(crowd)]
     assert {type(each.exception()) for each in written} == {type(None), DiskFull}
-    crowd[0]["small"] = 2
+    crowd[0]["small"] = 2  # small values still fit
 
 
 def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
-    """A lock is released although a value in the same batch does not fit."""
+    """On a full disk, a lock is released even if a value in the same batch is refused because it does not fit."""
     fill(crowd[0])
     with ExitStack() as stack, ThreadPoolExecutor(10) as threads, ExitStack() as held_up:
         locks = [d.lock(f"lock {number}", ttl=600) for number, d in enumerate(crowd)]
@@ -185,7 +185,7 @@ def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
         assert {type(each.exception()) for each in written} == {type(None), DiskFull}
         assert [each.result() for each in released] == [None] * 10
         crowd[0].barrier()
-        assert len(crowd[0].locks()) == 10
+        assert len(crowd[0].locks()) == 10  # only the "held by" locks are left
 
 
 def test_nobody_runs_the_node(tmp_path: Path) -> None:
@@ -358,11 +358,11 @@ def test_a_closed_connection_is_forgotten() -> None:
             raise AssertionError(body)
 
     poller = createPoller("auto")
-    mine, other = socket.socketpair()
+    ours, other = socket.socketpair()
     with other:
-        mine.setblocking(False)
+        ours.setblocking(False)
         process = Process()
-        connection = unix.UnixConnection(mine, poller, process.on_message)
+        connection = unix.UnixConnection(ours, poller, process.on_message)
         process.connection = connection
         connection.send(bytes(10_000_000))
         assert connection.queued > 1_000_000
@@ -374,13 +374,13 @@ def test_a_closed_connection_is_forgotten() -> None:
 
 
 def test_the_last_frames_are_received() -> None:
-    """A frame that was sent before the other end closed the connection is received, also if something is sent
-    meanwhile: it may say why the node has stopped."""
+    """A frame that the other end sent before it closed the connection is still received, even if this end sends
+    something in the meantime. That frame may say why the node has stopped."""
     poller = createPoller("auto")
     heard = list[bytes]()
-    mine, other = socket.socketpair()
-    mine.setblocking(False)
-    connection = unix.UnixConnection(mine, poller, lambda body: heard.append(bytes(body)))
+    ours, other = socket.socketpair()
+    ours.setblocking(False)
+    connection = unix.UnixConnection(ours, poller, lambda body: heard.append(bytes(body)))
     with other:
         other.sendall(frame(b"why"))
     connection.send(b"too late")

@@ -172,16 +172,16 @@ def test_gevent(tmp_path: Path) -> None:
 def test_workers_beside_serve(tmp_path: Path) -> None:
     """A worker attaches to the node of `replidict serve`, is listed by `replidict status`, and waits while `serve` is
     restarted."""
-    at, http = free_addresses(2)
-    serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
+    node_address, http = free_addresses(2)
+    serve = Serve(tmp_path, "n1", "--addr", node_address, "--http", http, "--data", "d", "--bootstrap")
     with all_closed([serve]):
         serve.start()
         with ReplicatedDict[Any, Any](tmp_path / "d", share=True, timeout=60.0) as d:
             d["a"] = 1
-            assert (d.status().sharing, d.status().address) == ("attached", at)
-            told = [COMMAND, "status", "--node", at, "--json"]
-            assert json.loads(subprocess.check_output(told))["attached"] == [os.getpid()]
-            assert f"process {os.getpid()}" in subprocess.check_output(told[:-1], text=True)
+            assert (d.status().sharing, d.status().address) == ("attached", node_address)
+            status_command = [COMMAND, "status", "--node", node_address, "--json"]
+            assert json.loads(subprocess.check_output(status_command))["attached"] == [os.getpid()]
+            assert f"process {os.getpid()}" in subprocess.check_output(status_command[:-1], text=True)
             serve.end(signal.SIGKILL)
             future = d.submit("b", 2)
             serve.start()
@@ -192,11 +192,11 @@ def test_workers_beside_serve(tmp_path: Path) -> None:
 def test_serve_takes_the_node_over(tmp_path: Path) -> None:
     """`serve` takes over a node that a program has started. The program goes on writing, and each write is applied
     once."""
-    at, http = free_addresses(2)
-    serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
+    node_address, http = free_addresses(2)
+    serve = Serve(tmp_path, "n1", "--addr", node_address, "--http", http, "--data", "d", "--bootstrap")
     with (
         all_closed([serve]),
-        ReplicatedDict[Any, Any](tmp_path / "d", share=True, address=at, timeout=60.0) as d,
+        ReplicatedDict[Any, Any](tmp_path / "d", share=True, address=node_address, timeout=60.0) as d,
         ThreadPoolExecutor(1) as pool,
     ):
         over = threading.Event()
@@ -216,4 +216,5 @@ def test_serve_takes_the_node_over(tmp_path: Path) -> None:
             d.increment("n")
         over.set()
         assert len(set(counted.result())) == len(counted.result())
+        # The loop above has made two more increments.
         assert d.get("n", linearizable=True) == len(counted.result()) + 2
