@@ -35,7 +35,7 @@ CORE := tests/fsm tests/raft tests/messages tests/local_copy tests/storage/test_
 	tests/node/test_cluster.py::test_restart_of_all tests/api/test_dict.py tests/aio/test_async_dict.py
 
 .PHONY: demo bench test test-quick test-real test-simulated test-slow test-slow-real test-slow-simulated
-.PHONY: lint types simulate docs release foreign-suites windows lock clean new-venv
+.PHONY: lint types simulate mutate docs release foreign-suites windows lock clean new-venv
 
 demo: $(VENV)/.package
 	$(BIN)/python -m examples.demo
@@ -85,6 +85,9 @@ types: $(READY)
 
 simulate: $(READY)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
+
+mutate: $(READY)
+	$(BIN)/python -m tools.mutation $(FILE)
 
 docs: $(VENV)/.group-docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

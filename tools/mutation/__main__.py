@@ -28,6 +28,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import storage
 from tools.mutation.mutants import PACKAGE, Mutant, Source
 from tools.mutation.trials import ExitAtFailure, Reach, Result, attempt, best_first, survey
 
@@ -198,6 +199,7 @@ def main() -> int:
     options.files = [name.removeprefix("replidict/") for name in options.files]
     if unknown := set(options.files) - set(SCOPE):
         parser.error(f"{min(unknown)} is not one of {', '.join(SCOPE)}")
+    storage.small_disk = lambda *_: pytest.skip("a test that is killed would leave its disk mounted")
     arguments = [*TESTS, "--capture=sys", "--quiet", "-p", "no:cacheprovider"]
     return pytest.main(arguments, [MutationRun(options, State()), ExitAtFailure()])
 
