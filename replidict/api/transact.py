@@ -47,7 +47,7 @@ class Body:
 
     self_conflicts: tuple[Hashable, ...] = ()
     """The keys and prefixes that the body has read through the transaction, and then written through the dict."""
-    _bypassed = False  # whether the body has written to the dict itself
+    _wrote_to_dict = False  # whether the body has written to the dict itself
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class Body:
             return
         writes, prefixes = _parts_of(prepared.operation)
         if prefixes or any(write.named_keys() for write in writes):
-            self._bypassed = True
+            self._wrote_to_dict = True
         if self._reads.has_read:
             for write in writes:
                 keys = map(decode_key, write.named_keys())
@@ -118,7 +118,7 @@ class Body:
         keys = list(dict.fromkeys(self.self_conflicts))
         return (
             f"the transaction conflicts with itself, because its body read {named(keys)} "
-            "through t, and then wrote there through the dict itself or in a nested transaction"
+            "through the transaction t, and then wrote there through the dict d or in a nested transaction"
         )
 
     def own_conflict(self, keys: Sequence[Hashable], runs: int = 1) -> TransactionConflict:
@@ -176,7 +176,7 @@ class Body:
         if self._assignments is not None:
             self._assignments.end_run()
         # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
-        if self._bypassed and error is None and not (self._reads.has_read or self.state.has_writes):
+        if self._wrote_to_dict and error is None and not (self._reads.has_read or self.state.has_writes):
             warn_caller(
                 "the body of this transaction wrote to the dict itself and never used the transaction, so each write "
                 "took effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use "
@@ -223,12 +223,14 @@ class Attempts:
     _self_conflict_runs = 0
     _conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
 
-    def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
-        """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
-        if most is not None and (isinstance(most, bool) or not isinstance(most, int) or most < 1):
-            raise ValueError(f"attempts={brief(most)}: must be a positive number of calls, or None")
+    def __init__(self, waiter: Waiter, seconds: float, max_attempts: int | None) -> None:
+        """`waiter` must run `again`, and nothing else."""
+        if max_attempts is not None and (
+            isinstance(max_attempts, bool) or not isinstance(max_attempts, int) or max_attempts < 1
+        ):
+            raise ValueError(f"attempts={brief(max_attempts)}: must be a positive number of calls, or None")
         self._seconds = seconds
-        self._most = most
+        self._max_attempts = max_attempts
         copy = waiter.copy
         self._copy = copy
         self._clock = copy.clock
@@ -268,12 +270,12 @@ class Attempts:
         """
         if self._runs > 1 and self.is_late():
             raise conflict(self._conflict)
-        if self._copy.lock_names and self._runs != self._most and (turns := self._own_turns()) is not None:
-            locked = turns.locked(state.reads.keys)
+        if self._copy.lock_names and self._runs != self._max_attempts and (turns := self._get_turns()) is not None:
+            locked_keys = turns.locked(state.reads.keys)
             prefix_locks = turns.locked_prefixes(state.written())
             turns.wanted.update(prefix_locks)
-            if locked is not None or prefix_locks:
-                raise conflict(locked or [])
+            if locked_keys is not None or prefix_locks:
+                raise conflict(locked_keys or [])
         if self._turns is not None:
             self._turns.before_writes()
 
@@ -285,12 +287,12 @@ class Attempts:
         """
         max_pause = min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16))
         pause = self._copy.consensus.rng.uniform(0.0, max_pause)
-        is_last = self._runs == self._most or self._clock() + pause >= self._deadline
+        is_last = self._runs == self._max_attempts or self._clock() + pause >= self._deadline
         if body.self_conflicts:
             self._report_self_conflict(keys, body, is_last)
         if is_last:
             raise self._final_conflict(keys)
-        turns = self._own_turns()
+        turns = self._get_turns()
         if turns is not None and (self._runs >= LOSSES or turns.locked(keys) is not None):
             turns.want(keys, body.state.reads)
         self._runs += 1
@@ -304,14 +306,14 @@ class Attempts:
 
     def _final_conflict(self, keys: Sequence[Hashable]) -> TransactionConflict:
         """Return the error for a call that has no time or no attempts left."""
-        within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
+        within = "" if self._runs == self._max_attempts else f" within {rounded(self._seconds)} s"
         attempts = "the only attempt" if self._runs == 1 else f"all {self._runs} attempts"
         written = "nothing was written"
         if self._self_conflict_runs:
             written = "only the body's writes to the dict itself were made"
         return conflict(keys, f"this happened in {attempts}{within}, and {written}")
 
-    def _own_turns(self) -> Turns | None:
+    def _get_turns(self) -> Turns | None:
         """Return the call's locks, or None if it must run without any. Inside another transaction or an edit, it could
         deadlock on their locks."""
         is_nested = is_in_body(self._copy) or is_in_edit(self._copy)

@@ -60,7 +60,7 @@ Store: TypeAlias = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
 OwnWrite: TypeAlias = Store | cmd.Delete
 
 
-class Own:
+class KeyWrites:
     """A transaction's writes to one key, in order. `value` is the key's encoded value after these writes, or None if
     the key has been removed.
 
@@ -83,7 +83,7 @@ class OwnListing(dict[Any, Any]):
     may_have_records = True
     """False if it is known to have no record of a schedule, which a view with a type would leave out."""
 
-    def put(self, key: Hashable, own: Own) -> None:
+    def put(self, key: Hashable, own: KeyWrites) -> None:
         """Apply the writes to a key."""
         if own.value is None or own.moved:
             self.pop(key, None)
@@ -93,7 +93,7 @@ class OwnListing(dict[Any, Any]):
             self.may_have_records = True
 
 
-class OwnWrites(dict[Hashable, Own]):
+class OwnWrites(dict[Hashable, KeyWrites]):
     """The writes of one transaction, by full key, which its own reads see. New keys are in insertion order.
 
     The sorted keys, the listings and the count are computed when they are first needed, and then kept up to date.
@@ -107,32 +107,32 @@ class OwnWrites(dict[Hashable, Own]):
 
     def store(self, key: Hashable, operation: Store, data: bytes) -> None:
         """Add an operation that changes the value of a key. `data` is the resulting encoded value."""
-        own = self.get(key)
-        if own is None:
-            self._add(key, Own(data, operation))
+        key_writes = self.get(key)
+        if key_writes is None:
+            self._add(key, KeyWrites(data, operation))
             if self._maybe_new is not None:
                 self._maybe_new.append(key)
             return
-        if own.value is None:  # the key was removed, so it is now inserted at the end
+        if key_writes.value is None:  # the key was removed, so it is now inserted at the end
             del self[key]
-            own.moved = True
-            own.value = data
+            key_writes.moved = True
+            key_writes.value = data
             self._growth += 1
-            self._add(key, own)
+            self._add(key, key_writes)
         elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
-            first_store = 1 if own.moved else 0  # the removal that moves the key must stay
-            operation = _with_key_of(own.operations[first_store], operation)
-            del own.operations[first_store:]
-        own.operations.append(operation)
-        own.value = data
+            first_store = 1 if key_writes.moved else 0  # the removal that moves the key must stay
+            operation = _with_key_of(key_writes.operations[first_store], operation)
+            del key_writes.operations[first_store:]
+        key_writes.operations.append(operation)
+        key_writes.value = data
 
     def delete(self, key: Hashable, operation: cmd.Delete) -> None:
         """Add the removal of a key that exists."""
         self._growth -= 1
-        self._add(key, Own(None, operation))
+        self._add(key, KeyWrites(None, operation))
 
-    def _add(self, key: Any, own: Own) -> None:
+    def _add(self, key: Any, own: KeyWrites) -> None:
         self[key] = own
         if self._sorted is not None:
             self._sort_in(self._sorted, key)
@@ -153,25 +153,25 @@ class OwnWrites(dict[Hashable, Own]):
             self._last_number += 1
             keys[str.__str__(key)] = self._last_number
 
-    def page(self, keys: KeyRange, limit: int | None, reverse: bool) -> dict[str, Own]:
+    def page(self, keys: KeyRange, limit: int | None, reverse: bool) -> dict[str, KeyWrites]:
         """Return the writes in a range, in the order of their keys, up to the `limit`th that stores a value."""
-        found: dict[str, Own] = {}
-        stored = 0
+        page: dict[str, KeyWrites] = {}
+        stored_count = 0
         for key in self._sorted_keys().irange(*keys.bounds(), (True, False), reverse):
-            if stored == limit:
+            if stored_count == limit:
                 break
-            found[key] = self[key]
-            stored += self[key].value is not None
-        return found
+            page[key] = self[key]
+            stored_count += self[key].value is not None
+        return page
 
     def count(self, reads: ReadSet) -> int:
         """Return the number of keys in the whole dict after these writes."""
         if self._maybe_new is None:
             self._maybe_new = [*self]
             self._growth = -sum(own.value is None for own in self.values())
-        count, new = reads.count(self._maybe_new)
+        count, new_count = reads.count(self._maybe_new)
         self._maybe_new = []
-        self._growth += new
+        self._growth += new_count
         return count + self._growth
 
     def listing(self, keyspace: Keyspace, base: Mapping[Hashable, Item]) -> OwnListing:
@@ -182,12 +182,12 @@ class OwnWrites(dict[Hashable, Own]):
             self._listings = ByPrefix()
         if prefix in self._listings:
             return self._listings[prefix]
-        written: Iterable[Any] = self
+        written_keys: Iterable[Any] = self
         if prefix and self:
-            under_prefix = self.page(KeyRange(prefix), None, False)
-            written = sorted(under_prefix, key=self._sorted_keys().__getitem__)  # in insertion order
+            under_prefix = self.page(KeyRange(prefix), limit=None, reverse=False)
+            written_keys = sorted(under_prefix, key=self._sorted_keys().__getitem__)  # in insertion order
         listing = OwnListing(keyspace.own_part(base).items())
-        for key in written:
+        for key in written_keys:
             listing.put(key.removeprefix(prefix) if prefix else key, self[key])
         return self._listings.add(prefix, listing)
 
@@ -251,35 +251,35 @@ class Commit:
         a value can't be incremented, `EncodingError` if the command is too large, or an error that any write can raise.
         If the error is `OutcomeUnknown`, the writes may have been applied. After any other error, nothing was written.
         """
-        asked, size = self.operation()
+        transaction, size = self.operation()
         if self._codec.is_faithful or not any(isinstance(write, cmd.Increment) for write in self.writes):
-            found = yield from waiter.write(Prepared(fenced(asked, fence), size), seconds)
+            result = yield from waiter.write(Prepared(fenced(transaction, fence), size), seconds)
         else:
             # The state machine can't add numbers of a custom codec, so compute the sums here, and retry if they change.
-            nothing = self._prepared(cmd.Transact([], []), fence)
-            what = "what this transaction increments"
-            look = partial(self._with_sums, waiter, asked, fence, seconds)
-            found, _ = yield from write_if_unchanged(waiter, look, nothing, what, seconds)
-        if isinstance(found, list):  # the keys whose checks failed
-            raise conflict([self._keyspace.decode(key) for key in found])
-        if isinstance(found, bytes):  # the key that could not be incremented
+            no_op = self._prepared(cmd.Transact([], []), fence)
+            subject = "what this transaction increments"
+            prepare = partial(self._with_sums, waiter, transaction, fence, seconds)
+            result, _ = yield from write_if_unchanged(waiter, prepare, no_op, subject, seconds)
+        if isinstance(result, list):  # the keys whose checks failed
+            raise conflict([self._keyspace.decode(key) for key in result])
+        if isinstance(result, bytes):  # the key that could not be incremented
             raise TypeError(
-                f"the value of {brief(decode_key(found))} can't be incremented by this number: nothing was written"
+                f"the value of {brief(decode_key(result))} can't be incremented by this number: nothing was written"
             )
-        assert isinstance(found, int)
-        return found
+        assert isinstance(result, int)
+        return result
 
     def _with_sums(
-        self, waiter: Waiter, asked: cmd.Transact, fence: tuple[str, int] | None, seconds: float
+        self, waiter: Waiter, transaction: cmd.Transact, fence: tuple[str, int] | None, seconds: float
     ) -> Steps[tuple[Prepared, None]]:
         """Return the command with its increments replaced by their sums. Raises `TransactionConflict` if one of its
         checks already fails."""
         keyspace = self._keyspace
-        changed = yield from keyspace.conflicts(waiter, asked, seconds)
+        changed = yield from keyspace.conflicts(waiter, transaction, seconds)
         if changed is not None:
             raise conflict([keyspace.decode(key) for key in changed])
-        made = yield from with_sums(waiter, asked, keyspace, self._codec.for_view(keyspace.whole), seconds)
-        return self._prepared(made, fence), None
+        summed = yield from with_sums(waiter, transaction, keyspace, self._codec.for_view(keyspace.whole), seconds)
+        return self._prepared(summed, fence), None
 
     def operation(self) -> tuple[cmd.Transact, int]:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
@@ -295,11 +295,11 @@ class Commit:
     def _size_of(self, operation: cmd.Transact) -> int:
         """Return the encoded size of a command. Raises `TooLarge` if it exceeds `max_command_bytes`."""
         size = len(cmd.encode(operation))
-        most = self._options.max_command_bytes
+        max_bytes = self._options.max_command_bytes
         if len(operation.writes) == 1:  # as for `set`, the value of a single write does not count towards the limit
             [write] = operation.writes
-            most += sum(map(len, write.stored_values()))
-        if size > most:
+            max_bytes += sum(map(len, write.stored_values()))
+        if size > max_bytes:
             raise TooLarge(
                 f"this transaction has {size} bytes, encoded, more than the {self._options.max_command_bytes} "
                 "of Options(max_command_bytes=...): it is one command, which is never split. Nothing was written"
@@ -403,9 +403,9 @@ class TransactionState:
             return
         self._unmeasured_bytes = 0
         commit = self.command()
-        held = sum(WRITE_BYTES + sum(map(len, write.stored_values())) for write in commit.writes)
+        memory_bytes = sum(WRITE_BYTES + sum(map(len, write.stored_values())) for write in commit.writes)
         options = self.keyspace.options
-        if held > options.max_command_bytes + options.max_value_bytes + MEASURE_EVERY:
+        if memory_bytes > options.max_command_bytes + options.max_value_bytes + MEASURE_EVERY:
             commit.operation()  # raises `TooLarge`
 
     def finish_body(self) -> None:
@@ -437,10 +437,10 @@ class TransactionState:
         waiter: Waiter,
         seconds: float,
         fence: tuple[str, int] | None,
-        before: Callable[[TransactionState], object] = lambda state: None,
+        before_send: Callable[[TransactionState], object] = lambda state: None,
     ) -> Steps[None]:
-        """Commit the transaction after its body has ended. `before` is called just before the command is sent. Raises
-        `TransactionConflict` if something that was read has changed, or any error of `Commit.send`."""
+        """Commit the transaction after its body has ended. `before_send` is called just before the command is sent.
+        Raises `TransactionConflict` if something that was read has changed, or any error of `Commit.send`."""
         self.over = True
         reads = self.reads
         has_writes = self.has_writes
@@ -451,7 +451,7 @@ class TransactionState:
                 is_queue = {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}
                 for prefix in is_queue:  # create the queues and streams that don't exist yet
                     yield from adopting(waiter, prefix, is_queue[prefix], seconds)
-                before(self)
+                before_send(self)
                 self.revision = yield from self.command().send(waiter, seconds, fence)
             else:
                 self.revision = reads.revision
@@ -484,7 +484,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     ) -> None:
         self._state = state
         self._reads = state.reads
-        self._own = state.writes
+        self._writes = state.writes
         self._keyspace = keyspace or state.keyspace
         self._codec = codec or state.codec
         self._prefix = self._keyspace.prefix
@@ -579,9 +579,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
                 warn_of_key(self._keyspace.warned, self._prefix, key)
                 return None
             key = self._keyspace.full_key(key)
-        own = self._own.get(key)
-        if own is not None:
-            return own.value
+        key_writes = self._writes.get(key)
+        if key_writes is not None:
+            return key_writes.value
         item = self._reads.find(key)
         return None if item is None else item.value
 
@@ -589,14 +589,14 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """Return the content of this view, as in `OwnListing`. Later writes may change it."""
         self._state.check_open()
         base = self._reads.everything(self._prefix)
-        if not self._prefix and not self._own:  # a large dict is not copied
+        if not self._prefix and not self._writes:  # a large dict is not copied
             return without_records(self._codec, base)
-        listing = self._own.listing(self._keyspace, base)
+        listing = self._writes.listing(self._keyspace, base)
         if self._codec.converter is None or not listing.may_have_records:
             return listing
-        shown = without_records(self._codec, listing)
-        listing.may_have_records = shown is not listing
-        return shown
+        visible = without_records(self._codec, listing)
+        listing.may_have_records = visible is not listing
+        return visible
 
     def _snapshot(self) -> Mapping[Any, Any]:
         """Like `_listing`, but later writes don't add or remove keys."""
@@ -623,7 +623,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     def _store_change(self, key: K, value: V) -> bytes:
         self.set(key, value, keep_ttl=True)
-        data = self._own[self._keyspace.full_key(key)].value
+        data = self._writes[self._keyspace.full_key(key)].value
         assert data is not None
         return data
 
@@ -656,7 +656,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if self._value_of(key) is None:
             return None
         full_key = self._keyspace.full_key(key)
-        if full_key in self._own:
+        if full_key in self._writes:
             raise ReplidictError(
                 f"{brief(key)} was written by this transaction, so it has no revision yet: call versioned() before the "
                 "write, or read t.revision after the transaction"
@@ -675,7 +675,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._state.check_open()
         if self._prefix or self._reads.copy_with("") is not None or not self._state.copy.reads_all:
             return len(self._listing())
-        return self._own.count(self._reads)
+        return self._writes.count(self._reads)
 
     @override
     def __iter__(self) -> Iterator[K]:
@@ -734,16 +734,16 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         keyspace = self._keyspace
         prefix = keyspace.full_prefix(prefix)
         after = None if after is None else keyspace.full_key(after)
-        if not self._own:
+        if not self._writes:
             return [*keyspace.own_part(dict(self._reads.page(prefix, after, limit, reverse))).items()]
-        own = self._own.page(range_after(prefix, after, reverse), limit, reverse)
+        own_writes = self._writes.page(range_after(prefix, after, reverse), limit, reverse)
         # Read one more stored pair for each that the transaction has removed, so that the page is still full.
-        removed = sum(mine.value is None for mine in own.values())
-        base = self._reads.page(prefix, after, None if limit is None else limit + removed, reverse)
-        found = {key: item for key, item in base if key not in own}
-        found |= {key: mine for key, mine in own.items() if mine.value is not None}
-        keys = sorted(found, reverse=reverse)[:limit]
-        page = keyspace.own_part({key: found[key] for key in keys})
+        removed_count = sum(write.value is None for write in own_writes.values())
+        stored_pairs = self._reads.page(prefix, after, None if limit is None else limit + removed_count, reverse)
+        merged = {key: item for key, item in stored_pairs if key not in own_writes}
+        merged |= {key: write for key, write in own_writes.items() if write.value is not None}
+        keys = sorted(merged, reverse=reverse)[:limit]
+        page = keyspace.own_part({key: merged[key] for key in keys})
         return list(page.items())
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -776,8 +776,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if self._codec.keeps_unknown:
             data = self._codec.over(self._value_of(key), data, key, value)
         elif self._codec.warns_of_unknown:  # a warning must not cause a conflict, so this is not recorded as a read
-            own = self._own.get(full_key)
-            self._codec.over(self._keyspace.peek(key) if own is None else own.value, data, key, value)
+            key_writes = self._writes.get(full_key)
+            self._codec.over(self._keyspace.peek(key) if key_writes is None else key_writes.value, data, key, value)
         self._write(full_key, modifiers.storing(encoded, data), data)
         if self._state.values is not None:
             self._state.values.stored(self._source(key, data), value)
@@ -785,7 +785,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def _write(self, full_key: Hashable, operation: Store, data: bytes) -> None:
         if self._state.over:
             self._state.check_open()
-        self._own.store(full_key, operation, data)
+        self._writes.store(full_key, operation, data)
         self._state.note_growth(data)
 
     @override
@@ -797,9 +797,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if self._value_of(key) is None:
             raise KeyError(key)
         full_key = self._keyspace.full_key(key) if self._prefix else key
-        encoded = self._reads.found(full_key)
+        encoded = self._reads.encode_lookup(full_key)
         assert encoded is not None  # the key exists, so it can be encoded
-        self._own.delete(full_key, cmd.Delete(encoded))
+        self._writes.delete(full_key, cmd.Delete(encoded))
         if self._state.values is not None:
             self._state.values.deleted(full_key)
 
@@ -925,16 +925,16 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             TypeError: As for `ReplicatedDict.delete_many`.
             ReplidictError: The transaction has ended.
         """
-        listed = keys_of(keys)
+        key_list = keys_of(keys)
         removed = 0
-        if self._prefix:  # as in `Operations.delete_many`
-            check_no_pairs(listed, self._value_of, self._codec.encode)
-        for key in listed:
+        if self._prefix:  # check early: in a sub-dict, a tuple as a key would cause a less helpful warning
+            check_no_pairs(key_list, self._value_of, self._codec.encode)
+        for key in key_list:
             if key in self:
                 del self[key]
                 removed += 1
         if not removed:
-            check_no_pairs(listed, self._value_of, self._codec.encode)
+            check_no_pairs(key_list, self._value_of, self._codec.encode)
         return removed
 
     @override

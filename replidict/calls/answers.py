@@ -111,9 +111,9 @@ def last_item(machine: StateMachine, prefix: str) -> Item | None:
         return next((items[key] for key in reversed(items)), None)
     while True:
         try:
-            held = machine.items
-            item = next(reversed(held.values()), None)
-            if item is not None or not held:  # the iterator may also end early when the dict changes
+            all_items = machine.items
+            item = next(reversed(all_items.values()), None)
+            if item is not None or not all_items:  # the iterator may also end early when the dict changes
                 return item
         except RecursionError:
             raise
@@ -127,17 +127,18 @@ def _holders(copy: DictCopy, query: q.Holders) -> Answer:
 
 def _entries(copy: DictCopy, query: q.ReadEntries) -> Answer:
     """Return entries of a stream or queue: those after a number or, with `since`, those written after a revision."""
-    # Read the last number before the entries, and the numbering after them: see `api.streams`.
+    # The order of the reads matters, because the stream may change meanwhile. The newest number is read before the
+    # entries, and the `Series` after them, so that the caller can tell whether it has missed an entry.
     machine = copy.machine
     prefix = query.prefix
     after = query.after
-    last = last_of(copy, prefix)
+    newest_number = last_of(copy, prefix)
     if query.since is not None:
-        after = last
+        after = newest_number
         while (item := machine.find(key_of(prefix, after))) is not None and item.revision > query.since:
             after -= 1
     rows = [row_of(machine, item, query.values) for _, _, item in entries_of(copy, prefix, after, query.limit)]
-    return Answer(rows=rows, count=last, series=machine.coordination.queues.series.get(prefix), position=after)
+    return Answer(rows=rows, count=newest_number, series=machine.coordination.queues.series.get(prefix), position=after)
 
 
 def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
@@ -145,11 +146,15 @@ def _count_entries(copy: DictCopy, query: q.CountEntries) -> Answer:
 
 
 def _count_jobs(copy: DictCopy, query: q.CountJobs) -> Answer:
-    under = q.unpack_text(query.prefix)
+    outer_prefix = q.unpack_text(query.prefix)
     if not query.nested:
-        return Answer(job_counts={"": counts_of(copy, under)})
+        return Answer(job_counts={"": counts_of(copy, outer_prefix)})
     indexes = copy.machine.coordination.queues.indexes.copy()
-    counts = {prefix[len(under) :]: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)}
+    counts = {
+        prefix[len(outer_prefix) :]: index.counts()
+        for prefix, index in indexes.items()
+        if prefix.startswith(outer_prefix)
+    }
     return Answer(job_counts=counts)
 
 
@@ -160,14 +165,14 @@ def _jobs(copy: DictCopy, query: q.Jobs) -> Answer:
 
 def _tokens(copy: DictCopy, query: q.Tokens) -> Answer:
     by_id = copy.machine.coordination.tokens.by_id
-    found = by_id.copy().values() if query.token_id is None else [by_id.get(query.token_id)]
-    return Answer(tokens=[token for token in found if token is not None])
+    tokens = by_id.copy().values() if query.token_id is None else [by_id.get(query.token_id)]
+    return Answer(tokens=[token for token in tokens if token is not None])
 
 
 def _quotas(copy: DictCopy, query: q.Quotas) -> Answer:
     table = copy.machine.quotas
-    found = table.under(q.unpack_text(query.under)) if table else []
-    return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in found])
+    accounts = table.under(q.unpack_text(query.under)) if table else []
+    return Answer(quotas=[(a.prefix, a.row.max_bytes, a.row.evict, a.used_bytes, a.row.evicted) for a in accounts])
 
 
 _ANSWERS: dict[type[q.Query], Callable[[DictCopy, Any], Answer]] = {

@@ -107,25 +107,25 @@ def _check_insecure(insecure: object) -> None:
 def addresses_of(addresses: str | Strings) -> list[str]:
     """Check the first argument of `connect`, and return the addresses in normalized form."""
     if isinstance(addresses, str):
-        listed = [each.strip() for each in addresses.split(",") if each.strip()]
+        entries = [each.strip() for each in addresses.split(",") if each.strip()]
     else:
-        listed = list(addresses) if isinstance(addresses, Iterable) else []
-    if not listed:
+        entries = list(addresses) if isinstance(addresses, Iterable) else []
+    if not entries:
         raise ValueError(f"addresses={brief(addresses)}: must name at least one member, as 'host:port'")
-    return list(dict.fromkeys(checked_address(each, "addresses") for each in listed))
+    return list(dict.fromkeys(checked_address(each, "addresses") for each in entries))
 
 
 def prefixes_to_copy(copy: bool | str | Strings) -> tuple[str, ...] | None:
     """Check the argument `copy`. Returns None for all keys, or the prefixes, none of which begins with another."""
     if isinstance(copy, bool):
         return None if copy else ()
-    listed = [copy] if isinstance(copy, str) or not isinstance(copy, Iterable) else list(copy)
-    if not all(isinstance(each, str) for each in listed):
+    prefixes = [copy] if isinstance(copy, str) or not isinstance(copy, Iterable) else list(copy)
+    if not all(isinstance(each, str) for each in prefixes):
         raise ValueError(f"copy={brief(copy)}: must be True, False, or the prefixes to copy, such as ['flags/']")
-    for prefix in listed:
+    for prefix in prefixes:
         if prefix.endswith("*"):
             warn_caller(f"the prefix {brief(prefix)} in copy= is not a pattern: write {brief(prefix.rstrip('*'))}")
-    return None if "" in listed else outermost(map(str.__str__, listed))
+    return None if "" in prefixes else outermost(map(str.__str__, prefixes))
 
 
 def credentials_of(
@@ -144,11 +144,11 @@ def credentials_of(
         return security_for(addresses[0], tls, secret, insecure, token=token, require_encryption=require_encryption)
     if tls is not None:
         return Security("tls", tls=tls)
-    exposed = [each for each in addresses if not is_loopback(split_address(each)[0])]
-    if exposed and not insecure:
+    remote_addresses = [each for each in addresses if not is_loopback(split_address(each)[0])]
+    if remote_addresses and not insecure:
         raise SecurityError(
-            f"{exposed[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True if its "
-            "nodes were started with that"
+            f"{remote_addresses[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True "
+            "if its nodes were started with that"
         )
     return Security("plain", loopback_only=not insecure, require_encryption=require_encryption)
 
@@ -174,9 +174,8 @@ def warn_of_address(path: object, address: str | None) -> None:
     """Warn a caller who seems to have passed an address, a remote location or SQLite's `:memory:` as the directory."""
     if isinstance(path, str | Path) and re.fullmatch(r"(file:)?:memory:(\?.*)?", str(path)):
         warn_caller(
-            f"{str(path)!r} is treated as the name of a directory, so its data outlives the program: a dict is "
-            "always on disk. For a temporary dict, which begins empty, pass the name of a "
-            "tempfile.TemporaryDirectory(), or use replidict.testing"
+            f"{str(path)!r} is treated as the name of a directory, because a dict is always on disk. For a "
+            "temporary dict, pass the name of a tempfile.TemporaryDirectory(), or use replidict.testing"
         )
     elif isinstance(path, str) and re.match(r"[\w+]{2,}://", path):
         warn_caller(
@@ -197,27 +196,27 @@ def founders_of(address: str | None, peers: Strings) -> list[str]:
     node, so that the same list can be used on all founders."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ValueError(
-            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']; a node that "
-            "has none creates a cluster of its own: leave peers= out, or give []"
+            f"peers={brief(peers)}: must be a list of addresses, e.g. ['10.0.0.2:7400', '10.0.0.3:7400']. For a "
+            "cluster of one node, leave peers= out, or give []"
         )
-    listed = list(peers)
+    peer_list = list(peers)
     if address is None:
-        if listed:
+        if peer_list:
             raise ValueError("peers= needs address=: the host:port at which the peers reach this node")
         return [NO_NETWORK]
-    own = checked_address(address, "address")
+    own_address = checked_address(address, "address")
     founders: list[str] = []
-    for peer in listed:
+    for peer in peer_list:
         founder = checked_address(peer, "peers")
         if any(is_same(founder, each) for each in founders):
             raise ValueError(f"peers= contains {peer} twice")
-        if founder != own and is_same(founder, own):
+        if founder != own_address and is_same(founder, own_address):
             raise ValueError(
                 f"peers= has this node as {peer}, and address= as {address}: write the same address in both, and on "
                 "every node"
             )
         founders.append(founder)
-    return sorted({own, *founders})
+    return sorted({own_address, *founders})
 
 
 def discover_of(discover: Any, address: str | None, has_join_or_peers: bool) -> list[str] | None:
@@ -233,9 +232,9 @@ def discover_of(discover: Any, address: str | None, has_join_or_peers: bool) -> 
         check_plain(discover, "ReplicatedDict", HAND_OVER)
         check_takes(discover, "ReplicatedDict")
         return []
-    if not (listed := sorted({checked_address(each, "discover") for each in discover_entries(discover)})):
+    if not (addresses := sorted({checked_address(each, "discover") for each in discover_entries(discover)})):
         raise ValueError(f"discover={brief(discover)}: must have at least one address, as 'host:port'")
-    return listed
+    return addresses
 
 
 def discover_entries(given: object) -> list[Any]:
@@ -245,10 +244,10 @@ def discover_entries(given: object) -> list[Any]:
         given = [each.strip() for each in given.split(",") if each.strip()]
     if isinstance(given, bytes) or not isinstance(given, Iterable):
         raise ValueError(f"discover: {brief(given)} is not 'host:port' or a list of such addresses")
-    listed = list(islice(given, ADDRESSES_MAX + 1))
-    if len(listed) > ADDRESSES_MAX:
+    entries = list(islice(given, ADDRESSES_MAX + 1))
+    if len(entries) > ADDRESSES_MAX:
         raise ValueError(f"discover: more than {ADDRESSES_MAX} addresses, which is the maximum")
-    return listed
+    return entries
 
 
 def voter_count_of(voter_count: object, discovers: bool) -> int:
@@ -331,37 +330,37 @@ MEASURED_EXCESS = 16 * 1024 * 1024
 
 def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
     """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
-    most = options.max_value_bytes
+    max_bytes = options.max_value_bytes
     try:
-        data = encode(value, most + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
+        data = encode(value, max_bytes + MEASURED_EXCESS) if codec is DEFAULT_CODEC else codec.encode(value)
     except Oversized as error:
-        raise _too_large(f"at least {error.least_bytes}", most) from None
-    if len(data) > most and (size := len(without_label(data))) > most:
-        raise _too_large(str(size), most)
+        raise _too_large(f"at least {error.least_bytes}", max_bytes) from None
+    if len(data) > max_bytes and (size := len(without_label(data))) > max_bytes:
+        raise _too_large(str(size), max_bytes)
     return data
 
 
-def _too_large(size: str, most: int) -> ValueTooLarge:
+def _too_large(size: str, max_bytes: int) -> ValueTooLarge:
     return ValueTooLarge(
-        f"a value of {size} bytes, encoded, is larger than Options(max_value_bytes={most}): split it, or store it "
+        f"a value of {size} bytes, encoded, is larger than Options(max_value_bytes={max_bytes}): split it, or store it "
         "elsewhere"
     )
 
 
 def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Options) -> list[tuple[bytes, bytes]]:
     """Encode many keys and values. If one of them can't be encoded, the `EncodingError` names the key."""
-    listed = [(key, value) for key, value in pairs]
-    keys = [key for key, _ in listed]
-    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
+    pair_list = [(key, value) for key, value in pairs]
+    keys = [key for key, _ in pair_list]
+    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):  # fast path: all keys are str
         with suppress(EncodingError, Oversized):  # the loop below raises it again, and names the key
-            data = encode_all(keys)
-            values = encode_all([value for _, value in listed], options.max_value_bytes)
-            longest = max(map(len, data), default=0)
-            largest = max(map(len, values), default=0)
-            if longest <= options.max_key_bytes and largest <= options.max_value_bytes:
-                return list(zip(data, values, strict=True))
+            encoded_keys = encode_all(keys)
+            encoded_values = encode_all([value for _, value in pair_list], options.max_value_bytes)
+            longest_key = max(map(len, encoded_keys), default=0)
+            largest_value = max(map(len, encoded_values), default=0)
+            if longest_key <= options.max_key_bytes and largest_value <= options.max_value_bytes:
+                return list(zip(encoded_keys, encoded_values, strict=True))
     encoded = []
-    for key, value in listed:
+    for key, value in pair_list:
         try:
             encoded.append((encoded_key(key, options), encoded_value(value, codec, options)))
         except EncodingError as error:
@@ -387,14 +386,16 @@ def keys_of(keys: Any, single: str = "delete") -> list[Any]:
     return list(keys)
 
 
-def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], encode: Callable[[Any], bytes]) -> None:
-    """Raise `TypeError` if `delete_many` was given (key, value) pairs from `scan` or `items` instead of keys. `absent`
-    lists the keys that it did not find. `stored` returns the encoded value of a key, or None.
+def check_no_pairs(
+    absent_keys: list[Any], stored_value_of: Callable[[Any], bytes | None], encode: Callable[[Any], bytes]
+) -> None:
+    """Raise `TypeError` if `delete_many` was given (key, value) pairs from `scan` or `items` instead of keys.
+    `stored_value_of` returns the encoded value of a key, or None.
 
     A tuple can be a key, too. So call this only if none of the keys was present.
     """
-    for pair in absent:
-        if type(pair) is not tuple or len(pair) != 2 or (data := stored(pair[0])) is None:
+    for pair in absent_keys:
+        if type(pair) is not tuple or len(pair) != 2 or (data := stored_value_of(pair[0])) is None:
             continue
         try:
             encoded = encode(pair[1])
@@ -417,28 +418,30 @@ def number_of(value: object, name: str, what: str, below: int = 2**63) -> int:
 
 
 def in_commands(
-    encoded: list[tuple[bytes, bytes]], most: int, more: int, most_keys: float = math.inf
+    encoded: list[tuple[bytes, bytes]], max_bytes: int, overhead: int, max_weight: float = math.inf
 ) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
-    """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, and
-    `most_keys` the maximum `weight_of` its keys, but a larger entry gets a group of its own. Yields each group with its
-    size. `more` is the overhead of each entry in bytes, on top of its key and value."""
+    """Split encoded entries into groups, one for each command, and yield each group with its size in bytes.
+
+    A group has at most `max_bytes` bytes, counting `overhead` extra bytes per entry, and the `weight_of` its keys adds
+    up to at most `max_weight`. An entry that exceeds a limit by itself gets a group of its own.
+    """
     start = 0
-    size = sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
-    if size <= min(most, most_keys):  # no key weighs more than its bytes
+    size = sum(map(len, chain.from_iterable(encoded))) + overhead * len(encoded)
+    if size <= min(max_bytes, max_weight):  # no key weighs more than its bytes
         yield encoded, size
         return
     size = 0
-    keys = 0
+    total_weight = 0
     for end, (key, value) in enumerate(encoded):
-        length = len(key) + len(value) + more
+        entry_bytes = len(key) + len(value) + overhead
         weight = weight_of(key)
-        if end > start and (size + length > most or keys + weight > most_keys):
+        if end > start and (size + entry_bytes > max_bytes or total_weight + weight > max_weight):
             yield encoded[start:end], size
             start = end
             size = 0
-            keys = 0
-        size += length
-        keys += weight
+            total_weight = 0
+        size += entry_bytes
+        total_weight += weight
     yield encoded[start:], size
 
 
@@ -452,7 +455,7 @@ def warn_caller(text: str, category: type[Warning] = UserWarning) -> None:
     level = 1
     while frame.f_back and is_library(frame):
         frame = frame.f_back
-        level = level + 1
+        level += 1
     file = frame.f_code.co_filename
     if _CREDENTIALS.search(linecache.getline(file, frame.f_lineno or 0)):
         text = f"{text} ({file}, line {frame.f_lineno})"
@@ -510,9 +513,9 @@ def warn_of_options(named: Mapping[str, Any]) -> None:
     options = [name for name in ("ttl", "lease", "fence", "timeout") if name in named]
     if options:
         names = ", ".join(map(repr, options))
-        given = ", ".join(f"{name}=..." for name in options)
+        usage = ", ".join(f"{name}=..." for name in options)
         warnings.warn(
-            f"update() stores {names} as a key, as dict does: if you mean the option, write set_many(items, {given}); "
+            f"update() stores {names} as a key, as dict does: if you mean the option, write set_many(items, {usage}); "
             f"if you mean the key, update({{{options[0]!r}: ...}})",
             UserWarning,
             stacklevel=3,

@@ -33,18 +33,18 @@ def ask_without_waiting(copy: DictCopy, query: queries.Query, seconds: float | N
     if (current := _reading.current) is not None and current[0] is copy:
         return current[1].ask(query)
     if isinstance(query, queries.Find) and query.keys:
-        what = f"the key {brief(decode_key(query.keys[0]))} is not copied"
+        problem = f"the key {brief(decode_key(query.keys[0]))} is not copied"
         instead = "`await a.get(key)`, `await a.read(function)` or, for a transaction, `await a.transact(function)`"
     elif isinstance(query, queries.Find | queries.Pairs | queries.Count):
-        what = "not all of these keys are copied"
+        problem = "not all of these keys are copied"
         instead = (
             "`await a.read(a.scan, prefix)`, `await a.read(len, a)`, `await a.snapshot()` or, for a transaction, "
             "`await a.transact(function)`"
         )
     else:
-        what = "this process has no copy of the locks, queues and streams"
+        problem = "this process has no copy of the locks, queues and streams"
         instead = "`await a.read(function)`, as in `await a.read(jobs.counts)` or `await a.read(a.leader, name)`"
-    raise ReplidictError(f"{what}, and asking the node would block the event loop: use {instead}, or change copy=")
+    raise ReplidictError(f"{problem}, and asking the node would block the event loop: use {instead}, or change copy=")
 
 
 def reading(waiter: Waiter, function: Callable[[], Returned], seconds: float) -> Steps[Returned]:
@@ -52,21 +52,21 @@ def reading(waiter: Waiter, function: Callable[[], Returned], seconds: float) ->
     copy = waiter.copy
     answers = Answers()
     deadline = copy.clock() + seconds
-    left = seconds
+    seconds_left = seconds
     yield from waiter.until_readable(seconds)
     while True:
-        outer = _reading.current
+        outer_read = _reading.current
         _reading.current = (copy, answers)
         try:
             return function()
         except Unanswered:
             pass
         finally:
-            _reading.current = outer
-        if left < 0:
+            _reading.current = outer_read
+        if seconds_left < 0:
             raise ReadTimeout(
                 f"the function of read() still needed the node after {seconds:g} s. It runs again after each answer, "
                 "so it must make the same few reads each time: for many keys, use get_many()"
             )
-        yield from answers.fetch(waiter, left, is_late=False)
-        left = deadline - copy.clock()
+        yield from answers.fetch(waiter, seconds_left, is_late=False)
+        seconds_left = deadline - copy.clock()

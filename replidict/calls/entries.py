@@ -19,16 +19,16 @@ STATES: tuple[JobState, ...] = get_args(JobState)
 
 def entries_of(copy: DictCopy, prefix: str, after: int = 0, limit: int | None = None) -> list[tuple[int, str, Item]]:
     """Return the number, key and item of each entry whose number is greater than `after`, in order."""
-    found: list[tuple[int, str, Item]] = []
-    last = key_of(prefix, after)
-    while limit is None or len(found) < limit:
-        missing = None if limit is None else limit - len(found)
-        _, page = pairs_in_order(copy.machine, prefix, last, missing)
-        found += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
+    entries: list[tuple[int, str, Item]] = []
+    last_key = key_of(prefix, after)
+    while limit is None or len(entries) < limit:
+        remaining = None if limit is None else limit - len(entries)
+        _, page = pairs_in_order(copy.machine, prefix, last_key, remaining)
+        entries += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
         if limit is None or not page:
             break
-        last = page[-1][0]
-    return found
+        last_key = page[-1][0]
+    return entries
 
 
 def length_of(copy: DictCopy, prefix: str) -> int:
@@ -67,9 +67,10 @@ def counts_of(copy: DictCopy, prefix: str) -> tuple[int, int, int, int]:
             check_kind(copy, prefix, jobs=True)
             return length_of(copy, prefix), 0, 0, 0
         counts = index.counts()
-        if (counts == index.counts() and settled == machine.revision) or in_node_thread():
+        is_consistent = counts == index.counts() and settled == machine.revision  # no job moved during the count
+        if is_consistent or in_node_thread():
             break
-        pause()  # an entry is being applied
+        pause()  # let the node's thread finish applying its log entry
     return counts
 
 
@@ -85,19 +86,19 @@ def jobs_of(
     """Return the jobs in this state whose number is greater than `after`, in order, each with the item of its key."""
     check_state(state)
     check_kind(copy, prefix, jobs=True)
-    found: list[tuple[JobRecord, Item]] = []
-    size = limit
-    while limit is None or len(found) < limit:
-        numbers = _candidates(copy, prefix, state, after, size)
+    jobs: list[tuple[JobRecord, Item]] = []
+    page_size = limit
+    while limit is None or len(jobs) < limit:
+        numbers = _candidates(copy, prefix, state, after, page_size)
         for number in numbers:
             pair = _job(copy, prefix, number)
             if pair is not None and state in (None, pair[0].state):
-                found.append(pair)
-        if size is None or len(numbers) < size:
+                jobs.append(pair)
+        if page_size is None or len(numbers) < page_size:
             break
         after = numbers[-1]
-        size = 2 * size
-    return found[:limit]
+        page_size = 2 * page_size
+    return jobs[:limit]
 
 
 def _candidates(copy: DictCopy, prefix: str, state: JobState | None, after: int, limit: int | None) -> list[int]:

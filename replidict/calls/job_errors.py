@@ -22,20 +22,20 @@ def error_text(reason: str | BaseException, unrelated: BaseException | None = No
     """
     if isinstance(reason, str):
         return _cut(reason, ERROR_MAX)
-    parts: dict[str, str] = {}  # the text of each exception, with the words before it, such as "; caused by "
+    links: dict[str, str] = {}  # the text of each exception, with the words before it, such as "; caused by "
     for link, error in islice(_related(reason, unrelated), VISITED_MAX):
-        parts.setdefault(_describe(error), link if parts else "")
-    shown = [link + text for text, link in parts.items()]
-    if len(shown) > SHOWN_MAX:
-        shown[SHOWN_MAX - 1 : -1] = ["; ..."]  # the last is often the root cause
+        links.setdefault(_describe(error), link if links else "")
+    texts = [link + text for text, link in links.items()]
+    if len(texts) > SHOWN_MAX:
+        texts[SHOWN_MAX - 1 : -1] = ["; ..."]  # the last is often the root cause
     # Each text gets an equal share of the room that is left, so that one long message doesn't hide the others.
     room = ERROR_MAX
-    shortest_first = sorted(range(len(shown)), key=lambda at: len(shown[at]))
-    for done, at in enumerate(shortest_first):
-        fair_share = room // (len(shown) - done)
-        shown[at] = _cut(shown[at], fair_share)
-        room -= len(shown[at])
-    return "".join(shown)
+    shortest_first = sorted(range(len(texts)), key=lambda index: len(texts[index]))
+    for already_cut, index in enumerate(shortest_first):
+        fair_share = room // (len(texts) - already_cut)
+        texts[index] = _cut(texts[index], fair_share)
+        room -= len(texts[index])
+    return "".join(texts)
 
 
 def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[tuple[str, BaseException]]:
@@ -47,7 +47,9 @@ def _related(error: BaseException, unrelated: BaseException | None) -> Iterator[
         link, error, is_expanded = stack.pop()
         if isinstance(error, BaseExceptionGroup) and not is_expanded:
             stack.append(("; in ", error, True))
-            related = [("; " if at else link, each) for at, each in enumerate(error.exceptions[: VISITED_MAX // 2])]
+            related = [
+                ("; " if index else link, each) for index, each in enumerate(error.exceptions[: VISITED_MAX // 2])
+            ]
         else:
             yield link, error
             related = _causes(error, unrelated)

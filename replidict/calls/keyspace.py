@@ -158,7 +158,11 @@ class Keyspace:
             self.warned.once(("unreadable", full_prefix), text)
 
     def lists(self, full_prefix: str) -> bool:
-        """Begin a listing, and return whether it can use the copy. Warns if the token may read none of these keys."""
+        """Return whether the keys with this prefix can be listed from the copy, without asking the node.
+
+        Call this at the start of each listing: it also records the read if the copy is unconfirmed, and warns if this
+        process's token may read none of these keys.
+        """
         copy = self._copy
         if (reads := copy.unconfirmed_reads) is not None:
             reads.note_prefix(full_prefix)
@@ -200,27 +204,29 @@ class Keyspace:
     ) -> Steps[dict[Any, Item]]:
         """Return the items of those keys that exist, at one revision. Unless all are copied, that is one query."""
         yield from waiter.before_read(seconds, linearizable)
-        full = {}  # the full key of each key
+        full_keys = {}  # by the caller's key
         for key in keys:
             if self.prefix and not isinstance(key, str):
                 warn_of_key(self.warned, self.prefix, key)
             else:
-                full[key] = self.full_key(key)
-        if all(map(self._copy.copies, full.values())):
+                full_keys[key] = self.full_key(key)
+        if all(map(self._copy.copies, full_keys.values())):
             if linearizable:
                 yield from waiter.read_barrier(seconds)
-            items = find_together(self.machine, [*full.values()])
-            return {key: item for key, item in zip(full, items, strict=True) if item is not None}
-        encoded = {key: data for key, full_key in full.items() if (data := find_key(full_key)) is not None}
+            items = find_together(self.machine, [*full_keys.values()])
+            return {key: item for key, item in zip(full_keys, items, strict=True) if item is not None}
+        encoded = {key: data for key, full_key in full_keys.items() if (data := find_key(full_key)) is not None}
         # The node would drop the connection if the query didn't fit into a message.
         size = sum(map(len, encoded.values()))
-        most = self.options.max_frame_bytes // 2
-        if size > most:
-            raise ValueError(f"these keys have {size:,} bytes, and one request may have {most:,}: read fewer at a time")
+        max_bytes = self.options.max_frame_bytes // 2
+        if size > max_bytes:
+            raise ValueError(
+                f"these keys have {size:,} bytes, and one request may have {max_bytes:,}: read fewer at a time"
+            )
         answer = yield from asking(waiter, Find([*encoded.values()]), seconds, linearizable)
         rows = {canonical_key(row.key): row for row in answer.rows}
-        wanted = zip(encoded, canonical_keys(encoded.values()), strict=True)
-        return {key: rows[canonical] for key, canonical in wanted if canonical in rows}
+        canonical_pairs = zip(encoded, canonical_keys(encoded.values()), strict=True)
+        return {key: rows[canonical] for key, canonical in canonical_pairs if canonical in rows}
 
     def finding_last(self, waiter: Waiter, seconds: float) -> Steps[Item | None]:
         """Find the item that was inserted last, for a write."""
@@ -276,9 +282,9 @@ class Keyspace:
         full_prefix = self.full_prefix(prefix)
         if self.lists(full_prefix):
             return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
-        behind = None if after is None else pack_text(self.prefix + after)
-        most = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
-        answer = self.ask(Pairs(pack_text(full_prefix), behind, most, bool(reverse), values))
+        full_after = None if after is None else pack_text(self.prefix + after)
+        plain_limit = None if limit is None else int(limit)  # a message can't contain an instance of a subclass
+        answer = self.ask(Pairs(pack_text(full_prefix), full_after, plain_limit, bool(reverse), values))
         pairs: list[tuple[str, Item]] = [(self.decode(row.key), row) for row in answer.rows]
         return answer.revision, sorted(pairs, key=itemgetter(0), reverse=bool(reverse))
 
@@ -311,15 +317,18 @@ class Keyspace:
         return [(key, items[key]) for key in full_keys if key in items]
 
     def conflicts(self, waiter: Waiter, transaction: cmd.Transact, seconds: float) -> Steps[list[bytes] | None]:
-        """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
+        """Return the full keys that have changed since a transaction read them, or None if it could still commit. The
+        list is empty if the conflict is only over a range or the whole dict."""
         if self._copy.prefixes is not None:
             ranges = transaction.ranges if isinstance(transaction, cmd.TransactUnder) else []
             query = Find([], Expected(transaction.checks, transaction.whole, ranges))
             return (yield from before_write(waiter, query, seconds)).changed
         changed = conflicts(transaction, self.machine.readable, self.machine.settled)
         if changed is None and isinstance(transaction, cmd.TransactUnder):
-            same = all(self.has_summary(keys, (count, newest)) for keys, count, newest in transaction.ranges)
-            return None if same else []
+            are_ranges_unchanged = all(
+                self.has_summary(keys, (count, newest)) for keys, count, newest in transaction.ranges
+            )
+            return None if are_ranges_unchanged else []
         return changed
 
     def has_summary(self, full_keys: KeyRange, expected: tuple[int, int]) -> bool:
@@ -332,9 +341,9 @@ class Keyspace:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
         if not self.lists(self.prefix + prefix):
             return [key for key, _ in self.pairs(prefix, after, limit, values=False)[1]]
-        behind = None if after is None else self.prefix + after
-        found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]
-        return [key[len(self.prefix) :] for key in found] if self.prefix else found
+        full_after = None if after is None else self.prefix + after
+        full_keys = keys_in_order(self.machine, self.prefix + prefix, full_after, limit)[0]
+        return [key[len(self.prefix) :] for key in full_keys] if self.prefix else full_keys
 
 
 def _pairs_under(
@@ -420,21 +429,23 @@ def warn_of_missing_separator(keyspace: Keyspace) -> None:
     prefix = keyspace.prefix
     if not prefix[-1].isalnum() or not is_called_by_program():
         return
-    longer = f"{prefix}2"
+    overlapping = f"{prefix}2"
     if prefix.isalpha():
-        known = keyspace.warned.bare_prefixes
-        related = [each for each in known.copy() - {prefix} if each.startswith(prefix) or prefix.startswith(each)]
-        if len(known) < BARE_PREFIXES_MAX:
-            known.add(prefix)
+        earlier_prefixes = keyspace.warned.bare_prefixes
+        related = [
+            each for each in earlier_prefixes.copy() - {prefix} if each.startswith(prefix) or prefix.startswith(each)
+        ]
+        if len(earlier_prefixes) < BARE_PREFIXES_MAX:
+            earlier_prefixes.add(prefix)
         if not related:
             return
-        prefix, longer = sorted([prefix, min(related)])
+        prefix, overlapping = sorted([prefix, min(related)])
     frame = program_frame()
     keyspace.warned.once(
         ("separator", frame.f_code, frame.f_lineno),
         f"the prefix {brief(prefix)} doesn't end with a separator, so its sub-dict also has the keys under "
-        f"{brief(longer)}, and clear() deletes them: write {brief(prefix + '/')}, and move its existing keys there "
-        "one by one. Don't clear() the old sub-dict, which also has the moved keys",
+        f"{brief(overlapping)}, and clear() deletes them: write {brief(prefix + '/')}, and move its existing keys "
+        "there one by one. Don't clear() the old sub-dict, which also has the moved keys",
     )
 
 

@@ -107,10 +107,11 @@ def warn_if_changed(warned: Warned, key: object, value: Any, advice: Callable[[]
     statement = _statement_of(frame)
     if statement.is_harmless or not _changes(statement.uses, value) or not _is_calling(frame, method):
         return False
-    shown = brief(key)
-    # A statement in a loop would otherwise give another message for each key.
-    if warned.changing_statements.setdefault((frame.f_code, frame.f_lineno), shown) == shown:
-        text = f"this statement changes a copy of the value of {shown}, so the change is lost. {advice()}"
+    key_text = brief(key)
+    # Warn only of a statement's first key, or a loop would give another message for each key.
+    first_key = warned.changing_statements.setdefault((frame.f_code, frame.f_lineno), key_text)
+    if key_text == first_key:
+        text = f"this statement changes a copy of the value of {key_text}, so the change is lost. {advice()}"
         warn_caller(text, LostChangeWarning)
     return True
 
@@ -136,7 +137,7 @@ def _receiver() -> tuple[FrameType | None, str]:
     method = frame.f_code.co_name
     frame = frame.f_back  # leave the function that has asked for the check
     while frame is not None and is_library(frame):
-        if _statement_of(frame).uses != _RETURN:
+        if _statement_of(frame).uses != _RETURN:  # this frame does more with the value than return it
             return None, method
         method = frame.f_code.co_name
         frame = frame.f_back
@@ -190,23 +191,23 @@ def _may_change(use: _Use) -> bool:
 
 def _changes(uses: tuple[_Use, ...], value: Any) -> bool:
     """Whether these uses only change the value, or one of its parts."""
-    parts = [value]  # the key of an item is not known, so any item may be the one
+    candidates = [value]  # the objects that the statement may have reached; after `[key]`, that is any of the items
     for position, (kind, name) in enumerate(uses):
         if kind == "assign":
-            return bool(parts)
+            return bool(candidates)
         if kind == "attribute":
-            parts = [field for part in parts for field in _field_of(part, name)]
+            candidates = [field for part in candidates for field in _field_of(part, name)]
         elif kind == "item":
-            parts = [item for part in parts for item in _items_of(part)]
+            candidates = [item for part in candidates for item in _items_of(part)]
         elif kind == "method":
-            parts = [part for part in parts if isinstance(part, CONTAINERS)]
+            candidates = [part for part in candidates if isinstance(part, CONTAINERS)]
             is_discarded = uses[position + 1 :] == (_Use("discard"),)
             if name in MUTATORS or (name in MUTATORS_WITH_RESULT and is_discarded):
-                return bool(parts)
+                return bool(candidates)
             if name == "setdefault":
-                parts = [[] for _ in parts]  # the default is most likely a container
+                candidates = [[] for _ in candidates]  # the default is most likely a container
             elif name == "get":
-                parts = [item for part in parts for item in _items_of(part)]
+                candidates = [item for part in candidates for item in _items_of(part)]
             else:
                 return False
     return False
@@ -293,24 +294,26 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
     depth = 0  # how many items are on the stack above the value
     is_calling = False  # whether the arguments for a method of the value are being evaluated
     method = ""
-    for position, each in enumerate(islice(instructions, start, None), start):
-        name = _NEWER_NAMES.get((each.opname, each.argrepr), each.opname)
-        if name == "SWAP" or each.opcode in dis.hasjrel:
+    for position, instruction in enumerate(islice(instructions, start, None), start):
+        name = _NEWER_NAMES.get((instruction.opname, instruction.argrepr), instruction.opname)
+        if name == "SWAP" or instruction.opcode in dis.hasjrel:
             return
-        effect = dis.stack_effect(each.opcode, each.arg)
+        effect = dis.stack_effect(instruction.opcode, instruction.arg)
         if is_calling:
             depth += effect
             is_calling = depth > 0
-            if not is_calling and method == "get" and each.argval != 1 and not _has_new_default(instructions, position):
-                return  # the result may be the default, which the program may keep
+            if not is_calling and method == "get":  # this instruction makes the call
+                argument_count = instruction.argval
+                if argument_count != 1 and not _has_new_default(instructions, position):
+                    return  # the result may be the default, which the program may keep
         elif depth == 0 and name in ("LOAD_ATTR", "LOAD_METHOD"):
             depth = effect
             is_calling = depth > 0  # a method is loaded together with its object
-            method = each.argval
-            yield _Use("method" if is_calling else "attribute", each.argval)
-        elif name == "COPY" and each.argval > depth:
+            method = instruction.argval
+            yield _Use("method" if is_calling else "attribute", instruction.argval)
+        elif name == "COPY" and instruction.argval > depth:  # it copies the value, or an item below it
             # `+=` copies its target, and then its key. So do `:=` and `a = b = ...`, but they load no attribute next.
-            is_target = each.argval == depth + 1
+            is_target = instruction.argval == depth + 1
             if is_target and (depth or instructions[position + 1].opname == "LOAD_ATTR"):
                 yield _Use("assign")
             return
@@ -321,7 +324,7 @@ def _uses(instructions: list[dis.Instruction], start: int) -> Iterator[_Use]:
             depth = 0
         else:
             depth += effect
-            if depth <= 0:
+            if depth <= 0:  # the instruction has consumed the value
                 return
 
 

@@ -76,41 +76,41 @@ Answer = TypeVar("Answer")
 
 def write_if_unchanged(
     waiter: Waiter,
-    look: Callable[[], Steps[tuple[Prepared | None, Answer]]],
-    nothing: Prepared,
-    what: str,
+    prepare: Callable[[], Steps[tuple[Prepared | None, Answer]]],
+    no_op: Prepared,
+    subject: str,
     seconds: float,
-    first: Prepared | None = None,
+    first_write: Prepared | None = None,
 ) -> Steps[tuple[cmd.Result, Answer]]:
-    """Submit the write that `look` returns. If the value has changed in the meantime, call `look` again. Returns two
-    values: the result of the write (None if there was nothing to write) and the answer from `look`.
+    """Submit the write that `prepare` returns. If the value has changed in the meantime, call `prepare` again. Returns
+    two values: the result of the write (None if there was nothing to write) and the answer from `prepare`.
 
     Args:
         waiter: The caller.
-        look: Reads the dict, and returns two values: the write (None if there is nothing to write) and the answer. The
-            result of the write must be True or a revision if, and only if, the value was unchanged.
-        nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
-        what: A description of the value for the error message, such as "the last key". The error is raised if other
+        prepare: Reads the dict, and returns two values: the write (None if there is nothing to write) and the answer.
+            The result of the write must be True or a revision if, and only if, the value was unchanged.
+        no_op: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
+        subject: A description of the value for the error message, such as "the last key". The error is raised if other
             writers keep changing the value.
         seconds: The timeout for the whole call.
-        first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not
-            called, and that list is returned with the answer None.
+        first_write: A write to submit before the first call of `prepare`, or None. If its result is a list,
+            `prepare` is not called, and that list is returned with the answer None.
     """
     copy = waiter.copy
     deadline = copy.clock() + seconds
     is_current = False  # whether the copy is known to include every write from before this call
-    if first is not None or not copy.is_readable:  # `look` would wait until the copy can be read
-        result = yield from waiter.write(first or nothing, seconds)
+    if first_write is not None or not copy.is_readable:  # `prepare` would wait until the copy can be read
+        result = yield from waiter.write(first_write or no_op, seconds)
         if isinstance(result, list):
             return result, None  # type: ignore[return-value]  # there is no answer
         is_current = True
     while True:
         write = None
-        left = seconds
+        seconds_left = seconds
         try:
-            write, answer = yield from look()
+            write, answer = yield from prepare()
         except Exception as error:
-            # The error may be due to a stale copy. If so, write `nothing` to catch up, and look again.
+            # The error may be due to a stale copy. If so, write `no_op` to catch up, and read again.
             reraise_signal()
             node_is_silent = type(error) is NotCommitted  # the node of a partial copy has not answered
             if is_current or node_is_silent:
@@ -118,13 +118,13 @@ def write_if_unchanged(
         if is_current:
             if write is None:
                 return None, answer
-            left = deadline - copy.clock()
-            if left <= 0:
+            seconds_left = deadline - copy.clock()
+            if seconds_left <= 0:
                 raise NotCommitted(
-                    f"this call wrote nothing, because other writers kept changing {what} for {rounded(seconds)} s: "
+                    f"this call wrote nothing, because other writers kept changing {subject} for {rounded(seconds)} s: "
                     "try again"
                 )
-        result = yield from waiter.write(write or nothing, left)
+        result = yield from waiter.write(write or no_op, seconds_left)
         has_succeeded = isinstance(result, int) and result is not False
         if write is not None and has_succeeded:
             return result, answer
@@ -160,40 +160,40 @@ def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: V
 
 
 def with_sums(
-    waiter: Waiter, asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec, seconds: float
+    waiter: Waiter, transaction: cmd.Transact, keyspace: Keyspace, values: ValueCodec, seconds: float
 ) -> Steps[cmd.Transact]:
     """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
     the numbers have not changed.
 
     Raises the same errors as `added` and `ValueCodec.encode`.
     """
-    checks = list(asked.checks)
+    checks = list(transaction.checks)
     writes = list[cmd.Write]()
-    incremented = [each.key for each in asked.writes if isinstance(each, cmd.Increment)]
+    incremented = [each.key for each in transaction.writes if isinstance(each, cmd.Increment)]
     items = yield from keyspace.finding(waiter, incremented, seconds)
-    current: dict[Hashable, bytes | None] = {}  # the value of each key after the writes so far; None if it is absent
-    for each in asked.writes:
+    pending_values: dict[Hashable, bytes | None] = {}  # after the writes so far; None if the key is absent
+    for each in transaction.writes:
         if isinstance(each, cmd.Enqueue | cmd.ImportJob):
             writes.append(each)
             continue
         write = each.operation if isinstance(each, cmd.Expiring) else each
         canonical = canonical_key(write.key)
         if not isinstance(write, cmd.Increment):
-            current[canonical] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
+            pending_values[canonical] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
             writes.append(each)
             continue
-        if canonical not in current:  # the sum depends on the stored value, so that must not change
+        if canonical not in pending_values:  # the sum depends on the stored value, so that must not change
             item = items.get(canonical)
             checks.append((write.key, _revision_in(item)))
-            current[canonical] = None if item is None else item.value
+            pending_values[canonical] = None if item is None else item.value
         by = DEFAULT_CODEC.decode(write.by)
         default = DEFAULT_CODEC.decode(write.default)
         key = decode_key(write.key)
-        total = added(key, current[canonical], by, default, values)
+        total = added(key, pending_values[canonical], by, default, values)
         data = values.encode(total, key)
-        current[canonical] = data
+        pending_values[canonical] = data
         writes.append(cmd.Rewrite(write.key, data))
-    return replace(asked, checks=checks, writes=writes)
+    return replace(transaction, checks=checks, writes=writes)
 
 
 # -- write operations -------------------------------------------------------------------------------------------------
@@ -302,8 +302,9 @@ class Operations(Generic[K, V]):
         self._values = values
         self._options = keyspace.options
 
-    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
-        """Encode pairs. If `_store_over` needs the values, also return them, by the id of their encoded form."""
+    def _encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> tuple[Pairs, dict[int, Any]]:
+        """Encode pairs. If the view keeps unknown fields, also return the original values, by the `id` of their encoded
+        form."""
         pairs = self._keyspace.full_pairs(pairs)
         if not self._values.keeps_unknown:
             return self._values.encode_pairs(pairs), {}
@@ -316,11 +317,14 @@ class Operations(Generic[K, V]):
         items = yield from self._keyspace.finding(waiter, [encoded], seconds)
         return items.get(canonical_key(encoded))
 
-    def _guarded(
+    def _write_unless_stale(
         self, waiter: Waiter, values: NewValues | None, write: Callable[[float], Steps[Answer]], seconds: float
     ) -> Steps[Answer]:
-        """Return `write(seconds)`. If the program has read any of these keys from an unconfirmed copy, first check that
-        the write destroys no value that the program hasn't seen. `values` is None if the write clears all keys.
+        """Run `write(seconds)`, but don't let it destroy a value that the program hasn't seen.
+
+        That can happen if the program has read these keys from an unconfirmed copy, which may be stale because the node
+        has had no leader. Only then is the write preceded by `_check_overwrites`. `values` is None if the write clears
+        all keys.
 
         Don't call this from a generator: there, the stack no longer shows whether the program has made the call.
         """
@@ -337,19 +341,19 @@ class Operations(Generic[K, V]):
 
         def checked() -> Steps[Answer]:
             deadline = copy.clock() + seconds
-            yield from self._check_seen(waiter, reads.so_far(), values, seconds)
-            left = max(deadline - copy.clock(), min(seconds, ANSWER_TIME))  # the check may have used up the timeout
-            return (yield from write(left))
+            yield from self._check_overwrites(waiter, reads.so_far(), values, seconds)
+            seconds_left = max(deadline - copy.clock(), min(seconds, ANSWER_TIME))  # the check may have used it all
+            return (yield from write(seconds_left))
 
         return checked()
 
-    def _check_seen(
+    def _check_overwrites(
         self, waiter: Waiter, reads: UnconfirmedReads, values: NewValues | None, seconds: float
     ) -> Steps[None]:
         """Wait until the copy is confirmed. Raises `TransactionConflict` if the write would destroy a value that is
         newer than what the program has read."""
         if in_node_thread():
-            return  # the write itself is refused there
+            return  # this thread can't wait, and the write will raise the error for that
         try:
             yield from waiter.read_barrier(seconds)
         except ReadTimeout:
@@ -357,17 +361,17 @@ class Operations(Generic[K, V]):
             raise NotCommitted(f"this write was not sent, so it is not applied and never will be: {why}") from None
         if values is None:
             items = yield from self._keyspace.finding_all(waiter, seconds)
-            destroyed = [item for _, item in items.items()]
+            overwritten = [item for _, item in items.items()]
         else:
             items = yield from self._keyspace.finding(waiter, [*values], seconds)
-            present = [(items.get(canonical_key(key)), data) for key, data in values.items()]
-            destroyed = [item for item, data in present if item is not None and item.value != data]
-        keys = tuple(self._keyspace.decode(item.key) for item in destroyed if reads.has_missed(item))
-        if keys:
+            old_and_new = [(items.get(canonical_key(key)), data) for key, data in values.items()]
+            overwritten = [item for item, data in old_and_new if item is not None and item.value != data]
+        unseen_keys = tuple(self._keyspace.decode(item.key) for item in overwritten if reads.has_missed(item))
+        if unseen_keys:
             raise TransactionConflict(
-                f"nothing was written, because {brief(keys[0])} has a newer value than this node showed while it had "
-                "no leader: read it again. To begin with current data, call wait_ready() and check its result",
-                keys,
+                f"nothing was written, because {brief(unseen_keys[0])} has a newer value than this node showed while "
+                "it had no leader: read it again. To begin with current data, call wait_ready() and check its result",
+                unseen_keys,
             )
 
     def fetch_unknown(self, waiter: Waiter, key: K, seconds: float) -> Steps[Item | None]:
@@ -383,8 +387,8 @@ class Operations(Generic[K, V]):
         encoded = self._keyspace.encode(key)
         data = self._values.encode(value, key)
         if self._values.converter is not None:
-            old = self._keyspace.peek(key) if present is None else present.value
-            data = self._values.over(old, data, key, value)
+            old_data = self._keyspace.peek(key) if present is None else present.value
+            data = self._values.over(old_data, data, key, value)
         operation: cmd.Operation = cmd.Put(encoded, data)
         if modifiers.keep_ttl:
             operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
@@ -400,10 +404,10 @@ class Operations(Generic[K, V]):
         data = self._values.encode(value, key)
         write: Callable[[float], Steps[Any]]
         if self._values.keeps_unknown:
-            write = partial(self._set_over, waiter, key, value, encoded, data, lambda _: True, modifiers)
+            write = partial(self._set_if_matches, waiter, key, value, encoded, data, lambda _: True, modifiers)
         else:
             write = partial(waiter.write, self.put(key, value, modifiers))
-        return self._guarded(waiter, {encoded: data}, write, seconds)
+        return self._write_unless_stale(waiter, {encoded: data}, write, seconds)
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
@@ -421,16 +425,16 @@ class Operations(Generic[K, V]):
     ) -> Steps[bool]:
         """Store a value if the current one equals `expected`. Returns whether it was stored."""
         encoded = self._keyspace.encode_lookup(key)
-        old = self._values.encode(expected, key)
+        expected_data = self._values.encode(expected, key)
         data = self._values.encode(value, key)
         if encoded is None:
             return False
-        # For a token, the state machine compares only small values. Leave a margin, because the stored value may be
-        # equal but longer: encoded, 1.0 is 9 times as long as 1.
-        is_comparable = self._copy.access is None or len(old) <= COMPARED_MAX // 16
+        # If this process uses an access token, the state machine compares at most `COMPARED_MAX` bytes. Leave a
+        # margin, because the stored value may be equal but longer: encoded, 1.0 is 9 times as long as 1.
+        is_comparable = self._copy.access is None or len(expected_data) <= COMPARED_MAX // 16
         if self._values.is_faithful and is_comparable and not modifiers.keep_ttl:
-            operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
-            prepared = Prepared(operation, len(encoded) + len(old) + len(data))
+            operation = modifiers.on(cmd.CompareAndSet(encoded, expected_data, data))
+            prepared = Prepared(operation, len(encoded) + len(expected_data) + len(data))
             try:
                 return (yield from waiter.write(prepared, seconds)) is True
             except ReplidictError as error:
@@ -441,9 +445,9 @@ class Operations(Generic[K, V]):
 
         # Otherwise, compare the values in this process.
         def is_expected(item: Item | None) -> bool:
-            return item is not None and self._equal(key, item, old)
+            return item is not None and self._equal(key, item, expected_data)
 
-        revision = yield from self._set_over(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
+        revision = yield from self._set_if_matches(waiter, key, value, encoded, data, is_expected, modifiers, seconds)
         return revision is not None
 
     def _check_codec(self, key: K, item: Item | None) -> None:
@@ -495,7 +499,9 @@ class Operations(Generic[K, V]):
             def has_revision(item: Item | None) -> bool:
                 return _revision_in(item) == revision
 
-            return (yield from self._set_over(waiter, key, value, encoded, data, has_revision, modifiers, seconds))
+            return (
+                yield from self._set_if_matches(waiter, key, value, encoded, data, has_revision, modifiers, seconds)
+            )
         if revision is not None and self._values.warns_of_unknown:
             self._values.over(self._keyspace.peek(key), data, key, value)  # for its warning
         result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
@@ -503,45 +509,45 @@ class Operations(Generic[K, V]):
             self._values.over(None, data, key, value)  # for its warning
         return result if isinstance(result, int) else None
 
-    def _set_over(
+    def _set_if_matches(
         self,
         waiter: Waiter,
         key: K,
         value: V,
         encoded: bytes,
         data: bytes,
-        wanted: Callable[[Item | None], bool],
+        matches: Callable[[Item | None], bool],
         modifiers: Modifiers,
         seconds: float,
     ) -> Steps[int | None]:
-        """Read a key's item and, if `wanted(item)` is true, replace its value, with no other write in between.
+        """Read a key's item and, if `matches(item)` is true, replace its value, with no other write in between.
         `encoded` and `data` are the encoded key and value. Returns the new revision, or None if nothing was stored."""
 
         def look() -> Steps[tuple[Prepared | None, None]]:
             item = yield from self.find(waiter, encoded, seconds)
-            if not wanted(item):
+            if not matches(item):
                 return None, None
             merged = self._values.over(None if item is None else item.value, data, key, value)
             return modifiers.if_at(encoded, _revision_in(item), merged), None
 
-        # Unlike `NOTHING`, this fails if the lock or the lease is lost.
-        nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
-        result, _ = yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds)
+        # No key has this revision, so nothing is written. Unlike `NOTHING`, it fails if the lock or the lease is lost.
+        no_op = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
+        result, _ = yield from write_if_unchanged(waiter, look, no_op, f"the value of {brief(key)}", seconds)
         return result if isinstance(result, int) else None
 
     def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
         """Remove a key if its value has this revision, which may be `ANY_REVISION`. Returns whether it was removed."""
         encoded = self._keyspace.encode_lookup(key)
-        wanted = None if revision is ANY_REVISION else _revision_of(revision)
-        write = partial(self._delete, waiter, encoded, wanted)
-        if encoded is None or wanted is not None:
+        expected_revision = None if revision is ANY_REVISION else _revision_of(revision)
+        write = partial(self._delete, waiter, encoded, expected_revision)
+        if encoded is None or expected_revision is not None:
             return write(seconds)
-        return self._guarded(waiter, {encoded: None}, write, seconds)
+        return self._write_unless_stale(waiter, {encoded: None}, write, seconds)
 
-    def _delete(self, waiter: Waiter, encoded: bytes | None, wanted: int | None, seconds: float) -> Steps[bool]:
+    def _delete(self, waiter: Waiter, encoded: bytes | None, revision: int | None, seconds: float) -> Steps[bool]:
         if encoded is None:
             return False
-        operation = cmd.Delete(encoded) if wanted is None else cmd.Remove(encoded, wanted)
+        operation = cmd.Delete(encoded) if revision is None else cmd.Remove(encoded, revision)
         return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
 
     def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
@@ -617,18 +623,18 @@ class Operations(Generic[K, V]):
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
         encoded = self._keyspace.encode(key)
         data = self._values.encode(default, key)
-        fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
+        default_copy = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
         size = len(encoded) + max(len(data), self._size_of(key))
-        found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
-        assert isinstance(found, bytes)
-        if found != data:
-            return self._values.decode(key, found)
+        stored_data = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
+        assert isinstance(stored_data, bytes)
+        if stored_data != data:
+            return self._values.decode(key, stored_data)
         self._values.over(None, data, key, default)  # for its warning
-        return fresh
+        return default_copy
 
     def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Remove all keys."""
-        return self._guarded(waiter, None, partial(self._clear, waiter), seconds)
+        return self._write_unless_stale(waiter, None, partial(self._clear, waiter), seconds)
 
     def _clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         prefix = self._keyspace.prefix
@@ -637,28 +643,28 @@ class Operations(Generic[K, V]):
 
     def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
-        encoded, given = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
+        encoded, originals = self._encode_pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
 
-        def write(left: float) -> Steps[int]:
+        def write(seconds_left: float) -> Steps[int]:
             if not encoded:
                 return 0
-            return (yield from self._store(waiter, encoded, given, PLAIN, left))
+            return (yield from self._store(waiter, encoded, originals, PLAIN, seconds_left))
 
         if self._copy.unconfirmed_reads is None:
             return write(seconds)
-        return self._guarded(waiter, dict(encoded), write, seconds)
+        return self._write_unless_stale(waiter, dict(encoded), write, seconds)
 
     def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
         values."""
-        encoded, given = self._pairs(pairs_of(pairs))
-        return (yield from self._store(waiter, encoded, given, modifiers, seconds))
+        encoded, originals = self._encode_pairs(pairs_of(pairs))
+        return (yield from self._store(waiter, encoded, originals, modifiers, seconds))
 
     def _store(
-        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+        self, waiter: Waiter, pairs: Pairs, originals: dict[int, Any], modifiers: Modifiers, seconds: float
     ) -> Steps[int]:
-        """Store encoded pairs, in as many commands as they need, and return the last revision. `pairs` and `values` are
-        what `_pairs` returns."""
+        """Store encoded pairs, in as many commands as they need, and return the last revision. `pairs` and `originals`
+        are what `_encode_pairs` returns."""
 
         def prepare(part: Pairs, size: int) -> Prepared:
             if part and modifiers is PLAIN:
@@ -666,18 +672,18 @@ class Operations(Generic[K, V]):
             writes: list[cmd.Write] = [modifiers.storing(key, value) for key, value in part]
             return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
 
-        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
+        def write(part: Pairs, size: int, seconds_left: float) -> Steps[cmd.Result]:
             if self._values.keeps_unknown:
-                return self._store_over(waiter, part, values, modifiers, left)
-            return waiter.write(prepare(part, size), left)
+                return self._store_keeping_unknown(waiter, part, originals, modifiers, seconds_left)
+            return waiter.write(prepare(part, size), seconds_left)
 
         is_plain = modifiers is PLAIN and not self._values.keeps_unknown
         overhead = 0 if is_plain else EXPIRING_BYTES
         results = yield from self._write_in_parts(pairs, overhead, write, seconds, "stored")
         return results[-1]  # type: ignore[return-value]  # the results are revisions
 
-    def _store_over(
-        self, waiter: Waiter, pairs: Pairs, values: dict[int, Any], modifiers: Modifiers, seconds: float
+    def _store_keeping_unknown(
+        self, waiter: Waiter, pairs: Pairs, originals: dict[int, Any], modifiers: Modifiers, seconds: float
     ) -> Steps[cmd.Result]:
         """Store values as one command, and keep the unknown fields of the values that they replace."""
 
@@ -689,7 +695,7 @@ class Operations(Generic[K, V]):
             for encoded, data in pairs:
                 item = items.get(canonical_key(encoded))
                 key = self._keyspace.decode(encoded)
-                merged = self._values.over(None if item is None else item.value, data, key, values[id(data)])
+                merged = self._values.over(None if item is None else item.value, data, key, originals[id(data)])
                 checks.append((encoded, _revision_in(item)))
                 writes.append(modifiers.storing(encoded, merged))
                 size += 2 * len(encoded) + len(merged) + CHECKED_BYTES + EXPIRING_BYTES
@@ -717,10 +723,10 @@ class Operations(Generic[K, V]):
         distinct = dict(zip(canonical_keys(encoded), encoded, strict=True))  # 1 and 1.0 are one key
         entries = [(key, key) for key in distinct.values()]  # each key is sent twice: to check it, and to delete it
 
-        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
+        def write(part: Pairs, size: int, seconds_left: float) -> Steps[cmd.Result]:
             check_absent = cmd.Transact([(key, None) for key, _ in part], [])
             delete = cmd.Transact([], [cmd.Delete(key) for key, _ in part])
-            return waiter.write(Prepared(delete, size, before=check_absent), left)
+            return waiter.write(Prepared(delete, size, before=check_absent), seconds_left)
 
         removed = 0
         if entries:
@@ -736,33 +742,34 @@ class Operations(Generic[K, V]):
         overhead: int,
         write: Callable[[Pairs, int, float], Steps[cmd.Result]],
         seconds: float,
-        done: str,
+        verb: str,
     ) -> Steps[list[cmd.Result]]:
         """Write all entries, with as many commands as they need, and return the results. `write` gets the entries of
         one command, their total size with `overhead` bytes per entry, and the seconds that are left.
 
-        If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
+        If a write fails, the error says how many entries had already been written. `verb` is the verb for that message:
         "stored" or "removed".
         """
         clock = self._copy.consensus.clock
         deadline = clock() + seconds
-        written = 0
+        written_count = 0
         results = list[cmd.Result]()
-        most_keys: float = math.inf
-        if self._copy.proposals.has_token:  # the node limits the work in a token's command
-            operations_per_entry = CHECKED_OPERATIONS if overhead else 1
-            most_keys = BATCH_WORK // operations_per_entry
-        for part, size in in_commands(entries, self._options.max_command_bytes, overhead, most_keys):
+        max_weight: float = math.inf
+        if self._copy.proposals.has_token:  # with an access token, a command may have only so many operations
+            is_transaction = overhead > 0  # a plain `Update` has no overhead per entry
+            operations_per_entry = CHECKED_OPERATIONS if is_transaction else 1
+            max_weight = BATCH_WORK // operations_per_entry
+        for part, size in in_commands(entries, self._options.max_command_bytes, overhead, max_weight):
             try:
-                left = max(deadline - clock(), 0.0) if written else seconds
-                result = yield from write(part, size, left)
+                seconds_left = max(deadline - clock(), 0.0) if written_count else seconds
+                result = yield from write(part, size, seconds_left)
             except ReplidictError as error:
-                if not written:
+                if not written_count:
                     raise
-                so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
+                so_far = f"the first {written_count:,} of the {len(entries):,} entries of this call are {verb}"
                 raise _partly_written(error, so_far, seconds) from error
             results.append(result)
-            written += len(part)
+            written_count += len(part)
         return results
 
     def increment(
@@ -851,13 +858,13 @@ def _partly_written(error: ReplidictError, so_far: str, seconds: float) -> Repli
     keeps_class = isinstance(error, AccessDenied | DictFull | DiskFull | StorageError)
     if keeps_class or not isinstance(error, NotCommitted | OutcomeUnknown):
         return type(error)(f"{error}; {so_far}")
-    others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
+    fate_of_rest = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
     if isinstance(error, LeaseLost):
         why = str(error)
     else:
         cause = blame_pause(seconds, "timeout=") or "its time ran out, or the majority was gone"
         why = f"{cause}. Call it again to do the rest"
     return OutcomeUnknown(
-        f"{so_far}, and {others}. The call was split because it was larger than Options(max_command_bytes=...) or a "
-        f"token's limit. Then it failed: {why}"
+        f"{so_far}, and {fate_of_rest}. The call was split because it was larger than Options(max_command_bytes=...) "
+        f"or a token's limit. Then it failed: {why}"
     )

@@ -84,7 +84,7 @@ class _Subscription:
     last: JobRequest | None = None
     """The request that may wait, until it has a job."""
     priority: int = 0
-    unread: GivenJob | None = None
+    undecoded_job: GivenJob | None = None
     """The last job that came from this queue. It is decoded only when its priority is needed."""
     place: int = 0
     needs_probe: bool = False
@@ -127,7 +127,7 @@ class Prefetcher:
         self._wake = wake
         self._priority_of = priority_of
         self._queues: dict[str, _Subscription] = {}  # the one that was served longest ago comes first
-        self._asked: set[JobRequest] = set()  # not answered yet
+        self._unanswered: set[JobRequest] = set()
         self._changed: deque[JobRequest] = deque()  # filled by the node's thread
         self._ready: deque[JobRequest] = deque()  # granted, and not taken by the caller yet
         self._taken: set[JobRequest] = set()
@@ -145,7 +145,7 @@ class Prefetcher:
     def is_asking(self) -> bool:
         """Whether a request is unanswered, or its job has not been taken yet."""
         with self._lock:
-            return bool(self._asked or self._ready)
+            return bool(self._unanswered or self._ready)
 
     def subscribe(self, prefix: str) -> None:
         """Begin to take the jobs of a queue."""
@@ -168,11 +168,11 @@ class Prefetcher:
         with self._lock:
             if (queue := self._queues.pop(prefix, None)) is None:
                 return
-            unwanted = {each for each in (queue.last, *self._asked, *self._ready) if each and each.name == prefix}
-            self._asked -= unwanted
+            unwanted = {each for each in (queue.last, *self._unanswered, *self._ready) if each and each.name == prefix}
+            self._unanswered -= unwanted
             self._ready = deque(each for each in self._ready if each not in unwanted)
             self._ended += unwanted
-            self._send(takes=False)
+            self._send(request_more=False)
             self._send_soon()  # lets the thread end
 
     def step(self) -> bool:
@@ -180,9 +180,9 @@ class Prefetcher:
         or an error."""
         with self._lock:
             self._collect()
-            if (queues := self._unasked()) and (free := self._free()) > 0:
-                held = len(self._taken) + len(self._ready) + len(self._asked)
-                is_worth_a_batch = free >= min(held, BATCH_MAX // 2)  # about half of the limit is free
+            if (queues := self._queues_to_ask()) and (free_slots := self._free_slots()) > 0:
+                used_slots = len(self._taken) + len(self._ready) + len(self._unanswered)
+                is_worth_a_batch = free_slots >= min(used_slots, BATCH_MAX // 2)  # about half of the limit is free
                 if is_worth_a_batch and (self._ended or not all(queue.was_empty for queue in queues)):
                     self._send()
                 else:
@@ -204,9 +204,9 @@ class Prefetcher:
                 request = self._ready.popleft()
                 self._copy.leases.expire_if_overdue(request.lease)
                 if request.state is HELD:
-                    earlier = self._finishing.get(_version_of(request))
+                    finished_under = self._finishing.get(_version_of(request))  # the lease of an earlier run
                     job = self._begin(request)
-                    if earlier is None or not earlier.was_paused:
+                    if finished_under is None or not finished_under.was_paused:
                         self._plan_probes()
                         return job
                     self._end(job, DONE)  # this process has already finished it, but lost it to a pause
@@ -220,7 +220,7 @@ class Prefetcher:
                 if request.name == prefix and request.state is HELD:
                     self._ready.remove(request)
                     return self._begin(request)
-        return run(self._copy, self._taking, JobSpec(prefix, self._ttl))
+        return run(self._copy, self._take_one, JobSpec(prefix, self._ttl))
 
     def has_lost(self, job: Prefetched) -> bool:
         """Whether the lease of a job has ended. `take` then raises `LeaseLost`."""
@@ -249,21 +249,21 @@ class Prefetcher:
         with self._lock:
             self._end(job, Ending(rest_ms=milliseconds(delay) if delay else 0, counts=count))
             if not delay:
-                self._send(takes=False)
+                self._send(request_more=False)
 
     def close(self) -> None:
         """Stop taking jobs, and wait until all endings are applied, if the cluster can be reached."""
         with self._lock:
             for prefix in list(self._queues):
                 self.unsubscribe(prefix)
-            self._send(takes=False)
+            self._send(request_more=False)
         if self._error is None and self._copy.proposals.busy:
             with suppress(ReplidictError):  # the endings stay queued
                 run(self._copy, Waiter.write, NOTHING, self._timeout)
 
-    def _taking(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
+    def _take_one(self, waiter: Waiter, spec: JobSpec) -> Steps[Prefetched | None]:
         """Request one job, and wait for the answer. Returns None if the queue has no job."""
-        yield from adopting(waiter, spec.name, True, self._timeout)
+        yield from adopting(waiter, spec.name, jobs=True, seconds=self._timeout)
         request = self._new_request(spec)
         answer = Pending(waiter)
         on_change = request.woken
@@ -297,7 +297,7 @@ class Prefetcher:
             if self._queues:
                 self._send_soon()
             else:
-                self._send(takes=False)
+                self._send(request_more=False)
 
     def _new_request(self, spec: JobSpec) -> JobRequest:
         request = self._copy.locks.request(spec, do_nothing)
@@ -321,19 +321,19 @@ class Prefetcher:
             request = self._changed.popleft()
             state = request.state
             queue = self._queues.get(request.name)
-            if request in self._taken and request.lease.why:
+            if request in self._taken and request.lease.why:  # the lease has ended
                 self._error = LeaseLost(f"this worker has lost the jobs that it had taken: {request.lease.why}")
             if queue is None or state is ASKED:
                 continue
-            if request not in self._asked and request is not queue.last:
+            if request not in self._unanswered and request is not queue.last:
                 continue  # it was handled earlier
-            self._asked.discard(request)
+            self._unanswered.discard(request)
             if state is WAITING:
                 queue.was_empty = True
                 continue
             if request is queue.last:
                 queue.last = None
-                queue.was_empty = request.asked.result is not True
+                queue.was_empty = request.asked.result is not True  # True if the job was granted without waiting
                 queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
             if state is HELD:
                 self._on_grant(queue, request)
@@ -343,29 +343,29 @@ class Prefetcher:
                 self._forget(request)
 
     def _on_grant(self, queue: _Subscription, request: JobRequest) -> None:
-        queue.unread = request.job
-        if self._has_rival(queue) and self._rank(queue) > self._best_rank():
+        queue.undecoded_job = request.job
+        if self._other_has_backlog(queue) and self._rank(queue) > self._best_rank():
             queue.batch = 1
-            self._pass_over(request)
+            self._give_back_unused(request)
             self._send_soon()
         else:
             self._ready.append(request)
 
-    def _pass_over(self, request: JobRequest) -> None:
+    def _give_back_unused(self, request: JobRequest) -> None:
         """Give back a job that the caller has not got."""
         self._ended.append(request)
         queue = self._queues[request.name]
         if queue.last is None:  # a waiting request would never learn that another worker has got the job
             queue.was_empty = False
 
-    def _has_rival(self, queue: _Subscription) -> bool:
+    def _other_has_backlog(self, queue: _Subscription) -> bool:
         """Whether another queue seems to have a backlog."""
         return any(other is not queue and not other.was_empty for other in self._queues.values())
 
     def _rank(self, queue: _Subscription) -> tuple[int, int]:
         """Return the rank of a queue. Lower ranks are served first."""
-        if (job := queue.unread) is not None:
-            queue.unread = None
+        if (job := queue.undecoded_job) is not None:
+            queue.undecoded_job = None
             with suppress(ValueError, TypeError, LookupError):  # the caller reports a job that it can't read
                 queue.priority = self._priority_of(self._codec.decode(job.key, job.item.value))
         return queue.priority, queue.place
@@ -391,18 +391,18 @@ class Prefetcher:
             self._paused_until = time.monotonic() + PAUSE
             logger.warning("this worker takes no jobs for %g s: %s. Prefetch less, or use more tokens", PAUSE, error)
 
-    def _unasked(self) -> list[_Subscription]:
+    def _queues_to_ask(self) -> list[_Subscription]:
         """Return the queues in which no request is under way, except those that are outranked."""
         if self._error is not None or time.monotonic() < self._paused_until:
             return []
         queues = [queue for queue in self._queues.values() if queue.last is None]
-        if not queues or (len(queues) == 1 and not self._has_rival(queues[0])):
+        if not queues or (len(queues) == 1 and not self._other_has_backlog(queues[0])):
             return queues
         best = self._best_rank()
         return [queue for queue in queues if queue.needs_probe or self._rank(queue) <= best]
 
-    def _free(self) -> int:
-        return self._room(len(self._taken)) - len(self._ready) - len(self._asked)
+    def _free_slots(self) -> int:
+        return self._room(len(self._taken)) - len(self._ready) - len(self._unanswered)
 
     def _send_soon(self) -> None:
         if not self._has_work.is_set():
@@ -417,20 +417,20 @@ class Prefetcher:
             with self._lock:
                 self._collect()
                 while self._ready and len(self._ready) > self._room(len(self._taken)):  # no room for these jobs
-                    self._pass_over(self._ready.pop())
+                    self._give_back_unused(self._ready.pop())
                 self._send()
                 if not self._queues or self._copy.failure is not None:
                     self._has_thread = False
                     return
 
-    def _send(self, takes: bool = True) -> None:
+    def _send(self, request_more: bool = True) -> None:
         """Send the endings, and as many requests as there is room for, in one batch."""
         ended = self._ended
         self._ended = []
         try:
             for request in ended:
                 self._release(request)
-            if takes:
+            if request_more:
                 self._ask()
         except ReplidictError as error:
             self._on_refusal(error)
@@ -439,11 +439,11 @@ class Prefetcher:
 
     def _release(self, request: JobRequest) -> None:
         request.woken = do_nothing
-        done: Callable[[], object] = do_nothing
+        on_released: Callable[[], object] = do_nothing
         if isinstance(request.ending(), cmd.FinishJob):
-            done = partial(self._ensure_removed, _version_of(request), request.lease, request.releases)
-        if self._copy.locks.release(request, done, later=True) is None:
-            done()
+            on_released = partial(self._ensure_removed, _version_of(request), request.lease, request.releases)
+        if self._copy.locks.release(request, on_released, later=True) is None:
+            on_released()
 
     def _ensure_removed(self, version: tuple[bytes, int], lease: HeldLease, releases: list[Write]) -> None:
         """Delete a finished job, unless its release has done that, or its key has changed. Without this, a job that
@@ -458,16 +458,16 @@ class Prefetcher:
     def _ask(self) -> None:
         """Share the free room among the queues, and request that many jobs. Only the last request to each queue waits
         if there is no job."""
-        queues = self._unasked()
+        queues = self._queues_to_ask()
         if len(queues) > 1:
             queues.sort(key=lambda queue: (not queue.needs_probe, self._rank(queue)))
-        wanted = max(min(self._free(), BATCH_MAX), 0)
-        shares = Counter(islice(cycle(queues), wanted))  # round robin
+        request_count = max(min(self._free_slots(), BATCH_MAX), 0)
+        shares = Counter(islice(cycle(queues), request_count))  # round robin
         for queue, share in shares.items():
-            for left in reversed(range(min(share, queue.batch))):
+            for remaining in reversed(range(min(share, queue.batch))):
                 request = self._new_request(queue.spec)
-                self._copy.locks.ask(request, queue.spec, wait=left == 0, later=True)
-                self._asked.add(request)
+                self._copy.locks.ask(request, queue.spec, wait=remaining == 0, later=True)
+                self._unanswered.add(request)
             queue.last = request
             queue.needs_probe = False
             self._queues[queue.spec.name] = self._queues.pop(queue.spec.name)  # move it to the end

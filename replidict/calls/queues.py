@@ -27,8 +27,8 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
         may_be_new = entries.series is None
     if may_be_new:
         yield from _until_readable(waiter, seconds)
-        first = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
-        empty_at = 0 if first.rows else first.revision  # a revision at which the prefix had no keys, or 0
+        first_page = yield from before_write(waiter, Pairs(pack_text(prefix), limit=1, values=False), seconds)
+        empty_at = 0 if first_page.rows else first_page.revision  # a revision at which the prefix had no keys, or 0
         adopt = Prepared(cmd.AdoptEntries(prefix, jobs, empty_at), len(prefix) + 16)
         try:
             yield from waiter.write(adopt, seconds)
@@ -40,7 +40,8 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
 
 
 def _until_readable(waiter: Waiter, seconds: float) -> Steps[None]:
-    """Wait until a write can read the copy. It needs a leader anyway, so an unconfirmed copy doesn't fall back."""
+    """Wait until a write can read the copy. Unlike a read, it never settles for an unconfirmed copy, because the write
+    needs a leader anyway."""
     copy = waiter.copy
     if copy.is_unconfirmed:
         try:
@@ -54,9 +55,9 @@ def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds:
     """Retry or cancel a job. Returns whether there was such a job."""
     prefix = operation.prefix
     yield from _until_readable(waiter, seconds)
-    found = yield from before_write(waiter, Find([encode_key(key_of(prefix, operation.number))]), seconds)
-    if found.rows:  # a mistyped prefix must not create a queue
-        yield from adopting(waiter, prefix, True, seconds)
+    answer = yield from before_write(waiter, Find([encode_key(key_of(prefix, operation.number))]), seconds)
+    if answer.rows:  # a mistyped prefix must not create a queue
+        yield from adopting(waiter, prefix, jobs=True, seconds=seconds)
     return (yield from waiter.write(Prepared(operation, len(prefix) + 16), seconds)) is True
 
 
@@ -65,13 +66,13 @@ def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[No
     does not hold up the nodes."""
     is_gone = False
     while not is_gone:
-        last = (yield from asking(waiter, ReadEntries(prefix), seconds, linearizable=True)).count
+        newest_number = (yield from asking(waiter, ReadEntries(prefix), seconds, linearizable=True)).count
         rows = (yield from asking(waiter, ReadEntries(prefix, limit=None, values=False), seconds)).rows
         numbers = [number_in(prefix, decode_key(row.key)) or 0 for row in rows]
         for start in range(0, len(numbers) + 1, PER_ENTRY_MAX):
             batch = numbers[start : start + PER_ENTRY_MAX]
             is_last_batch = len(batch) < PER_ENTRY_MAX
-            operation = cmd.DestroyEntries(prefix, jobs, batch, last if is_last_batch else None)
+            operation = cmd.DestroyEntries(prefix, jobs, batch, newest_number if is_last_batch else None)
             result = yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(batch)), seconds)
             is_gone = result is True
 

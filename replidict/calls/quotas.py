@@ -43,28 +43,29 @@ def set_quota(
     waiter: Waiter, prefix: str, max_bytes: float | str | None, evict: bool | None, seconds: float, under: str
 ) -> Steps[None]:
     """Set or remove the quota of `under + prefix`. Raises `ValueError` if an argument is invalid."""
-    whole = text_of(under + text_of(prefix, "prefix", 0), "prefix", 0)
+    full_prefix = text_of(under + text_of(prefix, "prefix", 0), "prefix", 0)
     size = max_bytes_of(max_bytes)
-    if size is not None and size <= NO_KEY_FITS and type(max_bytes) is not int:  # released programs may pass any int
+    # A tiny int is accepted, because earlier releases accepted it.
+    if size is not None and size <= NO_KEY_FITS and type(max_bytes) is not int:
         raise ValueError(f"max_bytes={brief(max_bytes)}: must be large enough for a key. Add a unit, as in '50MiB'")
     if evict is not None and type(evict) is not bool:
         raise ValueError(f"evict={brief(evict)}: must be True or False")
     if max_bytes is not None and prefix.endswith("*"):
         warn_caller(f"the prefix {brief(prefix)} of a quota is not a pattern: write {brief(prefix.rstrip('*'))}")
     if size is not None and evict is None:
-        yield from _warn_if_evicting(waiter, whole, seconds)
-    yield from waiter.write(Prepared(cmd.SetQuota(whole, size, bool(evict)), 32 + len(whole)), seconds)
+        yield from _warn_if_evicting(waiter, full_prefix, seconds)
+    yield from waiter.write(Prepared(cmd.SetQuota(full_prefix, size, bool(evict)), 32 + len(full_prefix)), seconds)
     if size is not None and evict:
-        yield from warn_of_size(waiter, whole, seconds)
+        yield from warn_of_size(waiter, full_prefix, seconds)
 
 
 def _warn_if_evicting(waiter: Waiter, prefix: str, seconds: float) -> Steps[None]:
-    """Warn a caller who changes an evicting quota without `evict=`. Released programs turn eviction off that way."""
+    """Warn a caller who changes an evicting quota without `evict=`. That turns eviction off, as in earlier releases."""
     try:
-        present = yield from listed(waiter, seconds, prefix)
+        quotas = yield from listed(waiter, seconds, prefix)
     except ReadTimeout as error:
         raise NotCommitted(f"the quota was not set, because the present one could not be read: {error}") from None
-    if any(each.evict and not each.prefix for each in present):
+    if any(each.evict and not each.prefix for each in quotas):  # `listed` strips the prefix, so "" is an exact match
         warn_caller(
             f"without evict=True, the quota of {brief(prefix)} stops evicting, and refuses writes once it is full: "
             "pass evict=True to keep evicting, or evict=False if you mean that"
@@ -104,16 +105,16 @@ def warn_of_evictions(
 ) -> Steps[None]:
     """Log a warning for each of these quotas that has evicted keys since it was listed. `is_affected` says
     whether the action may have caused that for a prefix."""
-    counts = {each.prefix: each.evicted for each in before if each.evict}
-    if not counts:
+    evicted_before = {each.prefix: each.evicted for each in before if each.evict}
+    if not evicted_before:
         return
     try:
-        present = yield from listed(waiter, seconds, "")
+        quotas = yield from listed(waiter, seconds, "")
     except ReplidictError as error:
         logger.warning("can't tell whether a quota has evicted keys during the %s: %s", action, error)
         return
-    for quota in present:
-        count = quota.evicted - counts.get(quota.prefix, quota.evicted)
+    for quota in quotas:
+        count = quota.evicted - evicted_before.get(quota.prefix, quota.evicted)
         if count > 0 and is_affected(quota.prefix):
             logger.warning(
                 "the quota of %s has evicted %s of its keys during the %s%s. To get them back, raise it with "
@@ -131,5 +132,5 @@ def listed(waiter: Waiter, seconds: float, under: str, linearizable: bool = True
             yield from waiter.read_barrier(seconds)
         if waiter.copy.feature_level.current < cmd.SetQuota.level:
             return ()  # there can be no quotas yet, and a node of release 0.5.0 would not understand the query
-    found = (yield from asking(waiter, Quotas(pack_text(under)), seconds, linearizable)).quotas
-    return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in found if each[0].startswith(under))
+    rows = (yield from asking(waiter, Quotas(pack_text(under)), seconds, linearizable)).quotas
+    return tuple(Quota(each[0].removeprefix(under), *each[1:]) for each in rows if each[0].startswith(under))

@@ -42,7 +42,7 @@ class ReadSet:
     see the same state, or raise `Changed`. All keys are full keys."""
 
     _outdated: list[Hashable] | None = None  # like `changed`, but the body may go on reading
-    _removed: set[Hashable] | None = None  # the places of the keys that were removed after `revision`
+    _removed: set[Hashable] | None = None  # the canonical keys that were removed after `revision`
     _removed_until = 0  # the revision up to which `_removed` is complete
     _range_work = 0  # comparing all ranges takes about as long as comparing this many keys
 
@@ -53,7 +53,7 @@ class ReadSet:
         self._machine = machine
         self._history = history
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
-        self._by_place: dict[Hashable, Hashable] = {}  # the keys in `_seen` that are not str (see `equality`)
+        self._by_canonical: dict[Hashable, Hashable] = {}  # the keys in `_seen` that are not str
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
         list means that only other keys have changed, but the transaction depends on their range or on all keys."""
@@ -126,7 +126,7 @@ class ReadSet:
             item = self._machine.find(key)
             if item is not None and item.revision <= self.revision and self._seen.setdefault(key, item) is item:
                 return item  # it was written before `revision`, so it fits the earlier reads
-        encoded = self.found(key)
+        encoded = self.encode_lookup(key)
         if encoded is None:
             return None
         if (seen := self._seen.get(key)) is not None:
@@ -134,28 +134,28 @@ class ReadSet:
         item = self._find_new(key)
         self._seen[key] = encoded if item is None else item
         if type(key) is not str:
-            self._by_place[canonical_key_of(key)] = key
+            self._by_canonical[canonical_key_of(key)] = key
         return item
 
     def _find_new(self, key: Hashable) -> Item | None:
         """Look up a key that the transaction has not read before."""
         machine = self._machine
         item = machine.find(key)
-        if self._is_older(key, item) or self._is_at_rest():
+        if self._was_visible(key, item) or self._is_current():
             return item
         if self._outdated is None:
             item = self._advance_with(lambda: machine.find(key))
-        if self._outdated is None or self._is_older(key, item):
+        if self._outdated is None or self._was_visible(key, item):
             return item
         # The transaction is outdated. It may go on only if the key is absent, and was also absent at `revision`.
         if item is not None:
             self._abort()
-        removed = self._removals()
-        if removed is None or canonical_key_of(key) in removed:
+        removed_keys = self._removals()
+        if removed_keys is None or canonical_key_of(key) in removed_keys:
             self._abort()
         return None
 
-    def _is_older(self, key: Hashable, item: Item | None) -> bool:
+    def _was_visible(self, key: Hashable, item: Item | None) -> bool:
         """Whether an item that was just found was already visible at `revision`: it was written by then, and was not
         hidden as expired."""
         if item is None or item.revision > self.revision:
@@ -177,7 +177,7 @@ class ReadSet:
             return self._keyspace.encode(key)
         return seen if isinstance(seen, bytes) else seen.key
 
-    def found(self, key: Hashable) -> bytes | None:
+    def encode_lookup(self, key: Hashable) -> bytes | None:
         """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
         return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
 
@@ -199,10 +199,10 @@ class ReadSet:
         return self._copies.add(prefix, copy)
 
     def _copy_all(self) -> Mapping[Hashable, Item]:
-        self._widen()
+        self._depend_on_whole()
         return self._read(self._machine.copy)
 
-    def _widen(self) -> None:
+    def _depend_on_whole(self) -> None:
         """Make a transaction that depends on ranges depend on the whole dict instead."""
         if self.ranges:
             self._confirm()
@@ -222,7 +222,7 @@ class ReadSet:
     def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
         """Return the number of keys in the dict, and how many of the given keys it lacks."""
         machine = self._machine
-        self._widen()
+        self._depend_on_whole()
         counts = self._read(lambda: (machine.count(), sum(machine.find(key) is None for key in keys)))
         self.whole = True
         return counts
@@ -234,23 +234,23 @@ class ReadSet:
             return []
         if self._copies and self.copy_with(prefix) is not None:
             return self._page_of_copy(prefix, after, limit, reverse)
-        is_part = bool(prefix) or limit is not None
-        if is_part and not self.whole:
+        is_range = bool(prefix) or limit is not None
+        if is_range and not self.whole:
             return self._page_of_range(prefix, after, limit, reverse)
-        self._widen()
+        self._depend_on_whole()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
         readable = self._machine.readable
-        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
-        same = revision == self.revision == self._machine.revision and self._machine.readable is self._readable
-        if not same and self.whole:
+        revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
+        is_same_state = revision == self.revision == self._machine.revision and self._machine.readable is self._readable
+        if not is_same_state and self.whole:
             self._abort()
-        if not same and self._seen:
+        if not is_same_state and self._seen:
             self.everything("")  # a copy can be compared, however busy the dict is
             return self._page_of_copy(prefix, after, limit, reverse)
         self.revision = revision
         self._readable = readable
         self.whole = True
-        return found
+        return pairs
 
     def _page_of_copy(self, prefix: str, after: str | None, limit: int | None, reverse: bool) -> list[tuple[str, Any]]:
         under = max(self._copies.prefixes_of(prefix), key=len)
@@ -264,45 +264,45 @@ class ReadSet:
         """Read a page, and record the range that it covers. Raises `Changed` if it doesn't fit the earlier reads."""
         is_first = not self.has_read
         readable = self._machine.readable
-        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
-        keys = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
-        if len(found) == limit:  # a full page depends only on the keys up to its last one
-            last = found[-1][0]
-            keys = keys._replace(first=last) if reverse else keys._replace(behind=last + "\0")
-        seen = summary([item for _, item in found])
-        if keys not in self.ranges:
-            self._ranges_under.add(_common_prefix(keys), []).append(keys)
-        if self.ranges.setdefault(keys, seen) != seen:
+        revision, pairs = self._keyspace.pairs(prefix, after, limit, reverse)
+        key_range = range_after(str.__str__(prefix), None if after is None else str.__str__(after), reverse)
+        if len(pairs) == limit:  # a full page depends only on the keys up to its last one
+            last = pairs[-1][0]
+            key_range = key_range._replace(first=last) if reverse else key_range._replace(behind=last + "\0")
+        page_summary = summary([item for _, item in pairs])
+        if key_range not in self.ranges:
+            self._ranges_under.add(_common_prefix(key_range), []).append(key_range)
+        if self.ranges.setdefault(key_range, page_summary) != page_summary:  # an earlier read saw it differently
             self._abort()
-        self._range_work += FEW_KEYS + len(found)
+        self._range_work += FEW_KEYS + len(pairs)
         if is_first:
             self.revision = revision
             self._readable = readable
         else:
-            self._confirm_range(keys, revision if limit is None else None)
-        if not is_storable(keys):
-            self._widen()
-        return found
+            self._confirm_range(key_range, revision if limit is None else None)
+        if not is_storable(key_range):
+            self._depend_on_whole()
+        return pairs
 
-    def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
+    def _confirm_range(self, key_range: KeyRange, revision: int | None) -> None:
         """Raise `Changed` unless the range that was just read fits the earlier reads. `revision` is the one at which it
         was read, if a node would report that exactly."""
         self._advance()
         if self._outdated is not None:
-            _, newest = self.ranges[keys]
+            _, newest = self.ranges[key_range]
             if newest > self.revision:
                 self._abort()
             removed = self._removals()
-            if removed is None or keys.among(removed):
+            if removed is None or key_range.among(removed):
                 self._abort()
 
     def _read(self, read: Callable[[], Result]) -> Result:
         """Call `read`, and return its result. Raises `Changed` if anything that the transaction read earlier has
         changed since then."""
-        found = self._advance_with(read)
+        result = self._advance_with(read)
         if self._outdated is not None:
             self._abort()
-        return found
+        return result
 
     def changed_since(self, earlier: ReadSet) -> list[Hashable] | None:
         """Return what an earlier run of the same body has also read, but in another state. The result is as for
@@ -316,7 +316,7 @@ class ReadSet:
 
     # -- comparing with the present -----------------------------------------------------------------------------------
 
-    def _is_at_rest(self) -> bool:
+    def _is_current(self) -> bool:
         """Whether the dict still is in the state that the transaction sees."""
         machine = self._machine
         return machine.revision == machine.settled == self.revision and machine.readable is self._readable
@@ -324,7 +324,7 @@ class ReadSet:
     def _advance(self) -> None:
         """Move `revision` up to the present, or find that the transaction is outdated, because one of its reads has
         changed."""
-        if self._outdated is None and not self._is_at_rest():
+        if self._outdated is None and not self._is_current():
             self._advance_with(lambda: None)
 
     def _advance_with(self, read: Callable[[], Result]) -> Result:
@@ -337,59 +337,59 @@ class ReadSet:
         """
         machine = self._machine
         is_quick = len(self._seen) <= FEW_KEYS and not self.ranges
-        compared = self.revision
+        compared_up_to = self.revision
         for _ in itertools.count() if is_quick else range(TRIES):  # repeat until no entry was applied meanwhile
             settled = machine.settled
             revision = machine.revision
             readable = machine.readable
             changed = None
             if settled != revision:  # an entry is being applied
-                changed = self._compare(None if is_quick else self._written_after(compared))
-            found = read()
+                changed = self._compare(None if is_quick else self._written_after(compared_up_to))
+            result = read()
             if changed is None:
-                changed = self._compare(None if is_quick else self._written_after(compared))
+                changed = self._compare(None if is_quick else self._written_after(compared_up_to))
             is_one_moment = machine.revision == revision and machine.readable is readable
             if changed is not None or (is_one_moment and (settled == revision or not self.ranges)):
                 break
-            compared = settled
+            compared_up_to = settled
         else:
-            settled, (readable, before, found, after) = within_a_step(
+            settled, (readable, copy_before, result, copy_after) = within_a_step(
                 machine, lambda: (machine.readable, machine.copy(), read(), machine.copy())
             )
-            changed = self._compare_with(before, settled)
+            changed = self._compare_with(copy_before, settled)
             if changed is None:
-                changed = self._compare_with(after, settled)
+                changed = self._compare_with(copy_after, settled)
         if changed is not None:
             self._outdated = changed
         elif self._outdated is None:
             self.revision = settled
             self._readable = readable
-        return found
+        return result
 
     def _compare(self, written: Collection[Hashable] | None) -> list[Hashable] | None:
-        """Return what has changed since it was read, as for `changed`. `written` has the places of all keys that may
-        have changed, or is None if they are not known."""
-        if self._is_at_rest():
+        """Return what has changed since it was read, as for `changed`. `written` has all keys that may have changed, in
+        canonical form, or is None if they are not known."""
+        if self._is_current():
             return None
         keys: Iterable[Hashable] = self._seen
         ranges: Iterable[KeyRange] = self.ranges
         if written is not None:
-            keys = [key for place in written if (key := self._by_place.get(place, place)) in self._seen]
+            keys = [key for canonical in written if (key := self._by_canonical.get(canonical, canonical)) in self._seen]
             ranges = self._ranges_with(written)
         changed = self._changed_keys(keys, self._machine.find)
         if changed or self.whole or not all(self._keyspace.has_summary(each, self.ranges[each]) for each in ranges):
             return changed
         return None
 
-    def _ranges_with(self, places: Iterable[Hashable]) -> set[KeyRange]:
+    def _ranges_with(self, keys_to_find: Iterable[Hashable]) -> set[KeyRange]:
         """Return the ranges that contain any of these keys."""
         under = self._ranges_under
         return {
-            keys
-            for place in places
-            for prefix in under.prefixes_of(place)
-            for keys in under[prefix]
-            if keys.among([place])
+            key_range
+            for key in keys_to_find
+            for prefix in under.prefixes_of(key)
+            for key_range in under[prefix]
+            if key_range.among([key])
         }
 
     def _compare_with(self, items: Mapping[Hashable, Item], revision: int) -> list[Hashable] | None:
@@ -409,15 +409,15 @@ class ReadSet:
         return changed
 
     def _written_after(self, revision: int) -> Collection[Hashable] | None:
-        """Return the places of the keys that have changed after a revision. Returns None if they are not known, or if
-        it is faster to compare all reads."""
-        most = len(self._seen) + self._range_work
-        changes = None if self._history is None else self._history.changes_after(revision, most)
+        """Return the canonical keys that have changed after a revision. Returns None if they are not known, or if it is
+        faster to compare all reads."""
+        max_changes = len(self._seen) + self._range_work
+        changes = None if self._history is None else self._history.changes_after(revision, max_changes)
         return None if changes is None else dict.fromkeys([*map(place_of, changes), *self._hidden()])
 
     def _removals(self) -> Collection[Hashable] | None:
-        """Return the places of the keys that were removed after `revision`, or None if they are not known. The
-        transaction must be outdated, so that `revision` stays as it is."""
+        """Return the canonical keys that were removed after `revision`, or None if they are not known. The transaction
+        must be outdated, so that `revision` stays as it is."""
         if self._removed is None:
             self._removed = set()
             self._removed_until = self.revision
@@ -433,13 +433,13 @@ class ReadSet:
         return self._removed
 
     def _hidden(self) -> Iterable[Hashable]:
-        """Return the places of the keys that are hidden now, or were at `revision`. Expired keys are hidden without a
-        new revision, so they always count as written."""
+        """Return the canonical keys that are hidden now, or were at `revision`. Expired keys are hidden without a new
+        revision, so they always count as written."""
         return itertools.chain(_hidden_in(self._machine.readable), _hidden_in(self._readable))
 
 
 def _hidden_in(readable: object) -> Collection[Hashable]:
-    """Return the places of the expired keys that a `KeyMap.readable` hides."""
+    """Return the expired keys that a `KeyMap.readable` hides, in canonical form."""
     return readable.hidden if type(readable) is Hiding else ()
 
 

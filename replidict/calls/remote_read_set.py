@@ -112,7 +112,7 @@ class RemoteReadSet(ReadSet):
         self._has_caught_up = True
         if self._needs_node and not self.stale():
             answer = yield from waiter.ask(Find([], self._expected()), seconds, linearizable=True)
-            self._note(answer)
+            self._record_check(answer)
         else:  # even if this run is stale, the next one relies on the barrier
             yield from super().catch_up(waiter, seconds)
 
@@ -120,21 +120,21 @@ class RemoteReadSet(ReadSet):
     def find(self, key: Hashable) -> Item | None:
         is_copied = self._copy.copies(key)
         machine = self._machine
-        if not is_copied and self._copies:  # a listing lacks the keys that may not be read
+        if not is_copied and self._copies:  # a listing omits forbidden keys, so they would seem absent
             self._copy.check_access(Touch("key", key, writes=False))
         if (is_copied and not self._needs_node) or self.copy_with(key) is not None:
             return super().find(key)
-        if (encoded := self.found(key)) is None:
+        if (encoded := self.encode_lookup(key)) is None:
             return None
         if (seen := self._seen.get(key)) is not None:
             return None if isinstance(seen, bytes) else seen
         self._needs_node = True
         if is_copied:
             revision, item = within_a_step(machine, lambda: machine.find(key))
-            is_exact = revision == machine.revision
+            is_exact = revision == machine.revision  # no log entry is half applied
         else:
             sends_reads = len(self._seen) + len(self.ranges) <= FEW and self._outdated is None
-            answer = self._checked([encoded]) if sends_reads else self._keyspace.ask(Find([encoded]))
+            answer = self._find_and_check([encoded]) if sends_reads else self._keyspace.ask(Find([encoded]))
             revision = answer.revision
             item = next(iter(answer.rows), None)
             is_exact = True
@@ -154,8 +154,8 @@ class RemoteReadSet(ReadSet):
     def count(self, keys: Collection[Hashable]) -> tuple[int, int]:
         lacking = sum(self.find(key) is None for key in keys)
         self._needs_node = True
-        if self._count is None or not self._is_at_rest():
-            self._count = self._confirmed().count
+        if self._count is None or not self._is_current():
+            self._count = self._confirm_at_node().count
         self.ranges = {}
         self.whole = True
         return self._count, lacking
@@ -184,14 +184,14 @@ class RemoteReadSet(ReadSet):
         if not self._needs_node:
             super()._confirm()
         else:
-            self._confirmed()
+            self._confirm_at_node()
 
     @override
     def _confirm_range(self, keys: KeyRange, revision: int | None) -> None:
         if not self._needs_node:
             super()._confirm_range(keys, revision)
-        elif not (self._is_at_rest() and (revision == self.revision or self._had_range(keys))):
-            self._confirmed()
+        elif not (self._is_current() and (revision == self.revision or self._had_range(keys))):
+            self._confirm_at_node()
 
     def _had_range(self, keys: KeyRange) -> bool:
         """Ask the node whether a range that was just read was the same at `revision`. The other reads needn't be sent
@@ -201,21 +201,21 @@ class RemoteReadSet(ReadSet):
         answer = self._keyspace.ask(Find([], Expected([], self.revision, [(keys, *self.ranges[keys])])))
         return answer.changed is None
 
-    def _confirmed(self) -> Answer:
+    def _confirm_at_node(self) -> Answer:
         """Have the node check the reads so far, and return its answer. Raises `Changed` if they are outdated."""
         if not self.stale():
-            answer = self._checked([])
+            answer = self._find_and_check([])
             if not self.stale():
                 return answer
         raise Changed
 
-    def _checked(self, keys: list[bytes]) -> Answer:
+    def _find_and_check(self, keys: list[bytes]) -> Answer:
         """Ask the node for these encoded keys, and have it check the reads so far."""
         answer = self._keyspace.ask(Find(keys, self._expected() if self.has_read else None))
-        self._note(answer)
+        self._record_check(answer)
         return answer
 
-    def _note(self, answer: Answer) -> None:
+    def _record_check(self, answer: Answer) -> None:
         """Record whether the earlier reads were still valid at the revision of an answer."""
         if answer.changed is None:
             self.revision = answer.revision

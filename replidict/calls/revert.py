@@ -108,7 +108,7 @@ class Reverting:
         prefix = self._keyspace.prefix
         after = None
         self.revision = (yield from asking(waiter, Find([]), seconds, linearizable=True)).revision
-        unseen = {  # the earlier keys that have not been found in the present dict yet
+        unmatched = {  # the earlier keys that have not been found in the present dict yet
             key: item
             for key, item in self._past.items.items()
             if not prefix or (type(key) is str and key.startswith(prefix))
@@ -116,57 +116,63 @@ class Reverting:
         while True:
             page = Pairs(pack_text(prefix), after, KEYS_AT_ONCE, values=False)
             rows = (yield from asking(waiter, page, seconds)).rows
-            yield from self._compare_rows(waiter, rows, unseen, seconds)
+            yield from self._compare_rows(waiter, rows, unmatched, seconds)
             if len(rows) < KEYS_AT_ONCE:
                 break
             after = pack_text(str(canonical_key(rows[-1].key)))
         if not prefix:
             rows = yield from _rows_of_other_keys(waiter, seconds)
-            yield from self._compare_rows(waiter, rows, unseen, seconds)
+            yield from self._compare_rows(waiter, rows, unmatched, seconds)
         now = self._past_now()
-        found = self.differences
-        found += (Deviation(item.key, item, None) for item in unseen.values() if self._can_come_back(item, now))
-        found.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)  # first what makes room
-        added = sum(each.now is None for each in found)
-        deleted = sum(each.then is None for each in found)
-        return Reverted(added, len(found) - added - deleted, deleted)
+        differences = self.differences
+        differences += (
+            Deviation(item.key, item, None) for item in unmatched.values() if self._can_come_back(item, now)
+        )
+        # Deletes come first, and then values that shrink, to make room for the rest.
+        differences.sort(key=lambda each: 0 if each.then is None else 1 if each.shrinks else 2)
+        added = sum(each.now is None for each in differences)
+        deleted = sum(each.then is None for each in differences)
+        return Reverted(added, len(differences) - added - deleted, deleted)
 
     def _compare_rows(
-        self, waiter: Waiter, rows: list[Row], unseen: dict[Hashable, Item], seconds: float
+        self, waiter: Waiter, rows: list[Row], unmatched: dict[Hashable, Item], seconds: float
     ) -> Steps[None]:
-        """Compare present keys, whose rows have no values, and remove them from `unseen`."""
+        """Compare present keys with the earlier state, and remove them from `unmatched`. The rows have no values, so
+        those are fetched in batches of about `READ_BYTES`, by an estimate of their sizes."""
         give_up_if_cancelled()
-        keys: list[bytes] = []
+        batch: list[bytes] = []
         size = 0
         for key, row in zip(canonical_keys([row.key for row in rows]), rows, strict=True):
-            if (item := unseen.get(key)) is not None:
-                keys.append(row.key)
-                least = READ_BYTES // KEYS_AT_ONCE if row.revision == item.revision else UNKNOWN_BYTES
-                size += max(len(item.value), least * weight_of(row.key))
+            if (item := unmatched.get(key)) is not None:
+                batch.append(row.key)
+                assumed_bytes = READ_BYTES // KEYS_AT_ONCE if row.revision == item.revision else UNKNOWN_BYTES
+                size += max(len(item.value), assumed_bytes * weight_of(row.key))
             elif row.lease is None:
                 self.differences.append(Deviation(row.key, None, row.revision))
-            if keys and (size >= READ_BYTES or row is rows[-1]):
-                yield from self._compare_values(waiter, keys, unseen, seconds)
-                keys = []
+            if batch and (size >= READ_BYTES or row is rows[-1]):
+                yield from self._compare_values(waiter, batch, unmatched, seconds)
+                batch = []
                 size = 0
 
     def _compare_values(
-        self, waiter: Waiter, keys: list[bytes], unseen: dict[Hashable, Item], seconds: float
+        self, waiter: Waiter, keys: list[bytes], unmatched: dict[Hashable, Item], seconds: float
     ) -> Steps[None]:
         """Fetch the values of keys that exist in both states, and record those that differ."""
         rows = (yield from asking(waiter, Find(keys), seconds)).rows
         now = self._past_now()  # both clocks are read at one moment, however long the query took
-        ahead = waiter.copy.cluster_clock.now() - now
+        clock_offset = waiter.copy.cluster_clock.now() - now
         for row in rows:
-            item = unseen.pop(canonical_key(row.key))
+            item = unmatched.pop(canonical_key(row.key))
             if row.lease is not None:
                 continue
             deadline = self._past.coordination.leases.deadline(item.position)
-            is_redated = row.wall_ms != self._wall_deadline(waiter, item)
+            has_other_wall_deadline = row.wall_ms != self._wall_deadline(waiter, item)
             if not self._can_come_back(item, now):
                 if not _same_value(item, row):
                     self.differences.append(Deviation(row.key, None, row.revision))
-            elif is_redated or not (_same_value(item, row) and _same_deadline(deadline, row.deadline, ahead)):
+            elif has_other_wall_deadline or not (
+                _same_value(item, row) and _same_deadline(deadline, row.deadline, clock_offset)
+            ):
                 self.differences.append(Deviation(item.key, item, row.revision, len(item.value) < len(row.value)))
 
     def _wall_deadline(self, waiter: Waiter, item: Item) -> int:
@@ -182,8 +188,8 @@ class Reverting:
     def write(self, waiter: Waiter, seconds: float, progress: Callable[[float], None]) -> Steps[None]:
         """Write the differences. `seconds` is the timeout of each command."""
         self._keyspace.check_access(Touch("prefix", self._keyspace.prefix))
-        before = yield from quotas.listed(waiter, seconds, "")
-        if shortage := (yield from self._shortage(waiter, before, seconds)):
+        quotas_before = yield from quotas.listed(waiter, seconds, "")
+        if shortage := (yield from self._shortage(waiter, quotas_before, seconds)):
             raise DictFull(f"nothing was reverted, because {shortage}")
         done = 0
         total = len(self.differences)
@@ -200,8 +206,8 @@ class Reverting:
                     "It is safe to revert again"
                 )
             raise
-        written = [quota for quota, _ in self._by_evicting_quota(waiter, before)]
-        yield from quotas.warn_of_evictions(waiter, written, "revert", seconds)  # others may have taken the room
+        affected_quotas = [quota for quota, _ in self._by_evicting_quota(waiter, quotas_before)]
+        yield from quotas.warn_of_evictions(waiter, affected_quotas, "revert", seconds)  # others may have used the room
 
     def rehearse(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """For a dry run, log a warning if `write` would refuse to evict keys."""
@@ -221,21 +227,23 @@ class Reverting:
                 groups[account].append(each)
         return [(accounts[account], group) for account, group in groups.items() if any(each.then for each in group)]
 
-    def _shortage(self, waiter: Waiter, present: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
+    def _shortage(self, waiter: Waiter, all_quotas: tuple[Quota, ...], seconds: float) -> Steps[str | None]:
         """Describe an evicting quota that the result would exceed, if there is one."""
         weights = weights_at(waiter.copy.feature_level.current)
-        at_once = READ_BYTES // UNKNOWN_BYTES
-        for quota, group in self._by_evicting_quota(waiter, present):
-            needed = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
-            replaced = (each.key for each in group if each.now is not None)
-            while needed > quota.max_bytes and (keys := [*islice(replaced, at_once)]):
+        keys_per_query = READ_BYTES // UNKNOWN_BYTES
+        for quota, group in self._by_evicting_quota(waiter, all_quotas):
+            needed_bytes = quota.used_bytes + sum(self._size_then(each.then, weights) for each in group if each.then)
+            # Subtract the values that will be replaced. They have to be fetched, so stop as soon as the result fits.
+            replaced_keys = (each.key for each in group if each.now is not None)
+            while needed_bytes > quota.max_bytes and (keys := [*islice(replaced_keys, keys_per_query)]):
                 give_up_if_cancelled()
                 rows = (yield from asking(waiter, Find(keys), seconds)).rows
-                needed -= sum(self._size_now(row, weights) for row in rows)
-            if needed > quota.max_bytes:
+                needed_bytes -= sum(self._size_now(row, weights) for row in rows)
+            if needed_bytes > quota.max_bytes:
                 return (
-                    f"the keys that begin with {brief(quota.prefix)} would need {needed:,} bytes, so some would be "
-                    f"evicted: raise the quota of {quota.max_bytes:,} bytes with `replidict quota set`, or delete keys"
+                    f"the keys that begin with {brief(quota.prefix)} would need {needed_bytes:,} bytes, so some would "
+                    f"be evicted: raise the quota of {quota.max_bytes:,} bytes with `replidict quota set`, or delete "
+                    "keys"
                 )
         return None
 
@@ -254,22 +262,23 @@ class Reverting:
 
     def _parts(self) -> Iterator[tuple[list[Deviation], int]]:
         """Split the differences into commands, and yield each with its size. Deletes and writes are never mixed."""
-        most = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
+        max_bytes = min(BYTES_AT_ONCE, self._keyspace.options.max_value_bytes)
         part: list[Deviation] = []
         size = 0
-        keys = 0
+        total_weight = 0
         for each in self.differences:
-            length = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + (len(each.then.value) if each.then else 0)
-            weight = weight_of(each.key)  # so that a token may send each part
-            is_full = keys + weight > KEYS_AT_ONCE or size + length > most
+            value_bytes = len(each.then.value) if each.then else 0
+            entry_bytes = 2 * len(each.key) + CHECKED_BYTES + EXPIRING_BYTES + value_bytes  # a check and a write
+            weight = weight_of(each.key)  # keeps each command within the limit for access tokens
+            is_full = total_weight + weight > KEYS_AT_ONCE or size + entry_bytes > max_bytes
             if part and (is_full or bool(each.then) != bool(part[0].then)):
                 yield part, size
                 part = []
                 size = 0
-                keys = 0
+                total_weight = 0
             part.append(each)
-            size += length
-            keys += weight
+            size += entry_bytes
+            total_weight += weight
         if part:
             yield part, size
 
@@ -278,8 +287,8 @@ class Reverting:
         again unconditionally, but skip the keys that have a lease by now."""
         checks = [(each.key, each.now) for each in part]
         series = self._past.coordination.queues.series
-        written = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
-        for prefix in dict.fromkeys(key[:-DIGITS] for key in written if type(key) is str):
+        numbered_keys = canonical_keys([each.key for each in part if each.then and each.key[-DIGITS:].isdigit()])
+        for prefix in dict.fromkeys(key[:-DIGITS] for key in numbered_keys if type(key) is str):
             if prefix in series:  # the stream or queue may have been destroyed since
                 yield from adopting(waiter, prefix, series[prefix].jobs, seconds)
         while part:
@@ -289,8 +298,8 @@ class Reverting:
                 return
             # Others have written these keys meanwhile, and may have given them a lease.
             rows = (yield from asking(waiter, Find(changed), seconds)).rows
-            leased = {canonical_key(row.key) for row in rows if row.lease is not None}
-            part = [each for each in part if canonical_key(each.key) not in leased]
+            leased_keys = {canonical_key(row.key) for row in rows if row.lease is not None}
+            part = [each for each in part if canonical_key(each.key) not in leased_keys]
             checks = []
 
     def _writes(self, waiter: Waiter, difference: Deviation) -> Iterator[cmd.Write]:
@@ -307,9 +316,9 @@ class Reverting:
         ttl_ms = None if deadline is None else max(deadline - self._past_now(), 1)
         yield Modifiers(ttl_ms, wall_ms=self._wall_deadline(waiter, item)).storing(item.key, item.value)
         if job is not None:
-            rest_ms = max(job.due - self._past_now(), 0) if job.state == "delayed" else 0
+            delay_ms = max(job.due - self._past_now(), 0) if job.state == "delayed" else 0
             yield cmd.ImportJob(
-                job.prefix, job.number, job.priority, rest_ms, job.attempts, job.failed, job.unique, job.error
+                job.prefix, job.number, job.priority, delay_ms, job.attempts, job.failed, job.unique, job.error
             )
 
 

@@ -60,7 +60,7 @@ def check_query(access: Access, query: q.Query) -> None:
         access.check(touch)
     for field in query.__struct_fields__:
         if type(value := getattr(query, field)) is int and not 0 <= value < 2**63:
-            raise ValueError(f"the {field} of {type(query).__name__} is out of range")
+            raise ValueError(f"the {field} of {type(query).__name__} is out of range: it must be from 0 to 2**63 - 1")
     if isinstance(query, q.Find) and query.expected is not None and len(query.expected.ranges) > RANGES_MAX:
         raise ValueError(f"with a token, a transaction may read at most {RANGES_MAX:,} prefixes or pages")
 
@@ -118,28 +118,29 @@ def _without_request(row: Row) -> Row:
 
 
 def _merged(access: Access, copy: DictCopy, query: q.Pairs | q.Count | q.Last) -> Answer:
-    """Answer a query for each readable prefix under its own, and combine the answers."""
-    if access.may_read(under := q.unpack_text(query.prefix or b"")):
+    """Answer a query for a prefix with only the keys that the token may read. If those are under several prefixes, run
+    the query for each, and combine the answers."""
+    if access.may_read(query_prefix := q.unpack_text(query.prefix or b"")):
         return answer_to(copy, query)
-    prefixes = access.visible(under)
+    prefixes = access.visible(query_prefix)
     if len(prefixes) == 1:
         return answer_to(copy, replace(query, prefix=q.pack_text(prefixes[0])))
     machine = copy.machine
-    for _ in range(TRIES):
+    for _ in range(TRIES):  # the view records changes, which shows whether all answers are from one moment
         if (view := machine.frozen_view(hide=False, if_small=True)) is None:
             continue
         answers = [answer_to(copy, replace(query, prefix=q.pack_text(prefix))) for prefix in prefixes]
-        is_disturbed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
-        if view.is_of(machine.items) and not is_disturbed:
+        has_changed = any(type(key) is str and key.startswith(prefixes) for key in view.changed_keys())
+        if view.is_of(machine.items) and not has_changed:
             rows = [row for answer in answers for row in answer.rows]
             return _combined(query, view.revision, rows, sum(answer.count for answer in answers))
-    # These keys keep changing, and the answers must be from one moment.
+    # These keys keep changing, so answer from a copy of the whole dict.
     revision = machine.settled
     items = machine.copy()
     after = q.unpack_text(query.after) if isinstance(query, q.Pairs) and query.after is not None else None
-    wanted = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
-    values = not isinstance(query, q.Pairs) or query.values
-    rows = [row_of(machine, items[key], values) for key in wanted if key.startswith(prefixes)]
+    keys_in_range = range_after("", after, isinstance(query, q.Pairs) and query.reverse).among(items)
+    with_values = not isinstance(query, q.Pairs) or query.values
+    rows = [row_of(machine, items[key], with_values) for key in keys_in_range if key.startswith(prefixes)]
     return _combined(query, revision, rows, len(rows))
 
 

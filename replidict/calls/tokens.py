@@ -33,8 +33,8 @@ def creation(
 
 
 def _prefixes_of(given: Prefixes, name: str, under: str) -> tuple[str, ...]:
-    listed = [given] if isinstance(given, str | bytes) or not isinstance(given, Iterable) else list(given)
-    prefixes = tuple(dict.fromkeys(under + text_of(each, name, 0) for each in listed))
+    entries = [given] if isinstance(given, str | bytes) or not isinstance(given, Iterable) else list(given)
+    prefixes = tuple(dict.fromkeys(under + text_of(each, name, 0) for each in entries))
     if len(prefixes) > PREFIXES_MAX:
         raise ValueError(f"{name}= has {len(prefixes):,} prefixes, and {PREFIXES_MAX:,} is the maximum")
     for prefix in prefixes:

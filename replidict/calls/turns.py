@@ -65,7 +65,7 @@ class Line:
         self._waiters: list[Waiter] = []
         self._request: LockRequest | None = None
         self._turns = 0  # how many turns have begun since the lock was requested
-        self._most_turns = 0
+        self._max_turns = 0
 
     def join(self, waiter: Waiter) -> None:
         """Add a call at the end."""
@@ -86,7 +86,7 @@ class Line:
         try again. Raises `ReplidictError` if the lock is refused."""
         if self._waiters[:1] != [waiter]:
             return False
-        if self._turns and self._turns >= self._most_turns:  # the last turn has ended without any writes
+        if self._turns and self._turns >= self._max_turns:  # the last turn has ended without any writes
             self._release()
         request = self._request
         if request is None or request.over:
@@ -95,14 +95,14 @@ class Line:
         if request.state is not HELD:
             return False
         if not self._turns:
-            self._most_turns = ROUNDS * len(self._waiters)
+            self._max_turns = ROUNDS * len(self._waiters)
         self._turns += 1
         return True
 
     def before_writes(self) -> None:
         """Release the lock if this is the last turn. The release then shares a batch with the writes, so the next
         holder already sees them."""
-        if self._turns >= self._most_turns or len(self._waiters) == 1:
+        if self._turns >= self._max_turns or len(self._waiters) == 1:
             self._release()
 
     def _ask(self) -> None:
@@ -142,17 +142,17 @@ class Turns:
         locks = self._copy.lock_names
         if not locks:
             return None
-        found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
-        return found if found or (WHOLE in locks and WHOLE not in self._lines) else None
+        locked_keys = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
+        return locked_keys if locked_keys or (WHOLE in locks and WHOLE not in self._lines) else None
 
-    def locked_prefixes(self, written: Collection[Hashable]) -> list[str]:
+    def locked_prefixes(self, written_keys: Collection[Hashable]) -> list[str]:
         """Return the names of the locks that others hold for prefixes of these keys."""
-        found = []
+        names = []
         for name in filter(is_prefix_lock, [*self._copy.lock_names]):
             prefix = prefix_of_lock(name)
-            if name not in self._lines and any(type(key) is str and key.startswith(prefix) for key in written):
-                found.append(name)
-        return found
+            if name not in self._lines and any(type(key) is str and key.startswith(prefix) for key in written_keys):
+                names.append(name)
+        return names
 
     def want(self, keys: Collection[Hashable], reads: ReadSet) -> None:
         """Add the locks for a conflict over these keys to `wanted`.
@@ -188,11 +188,11 @@ class Turns:
             line = locks.lines.setdefault(name, Line(name, locks))
             self._lines[name] = line
             line.join(self._waiter)
-        while (left := until - self._copy.clock()) > 0:
+        while (seconds_left := until - self._copy.clock()) > 0:
             if line.begin_turn(self._waiter):
                 return True
             self._leave_lines_after(name)
-            yield left
+            yield seconds_left
         return False
 
     def _leave_lines_after(self, name: str) -> None:
@@ -225,10 +225,10 @@ class Turns:
 def _prefix_locks(reads: ReadSet, access: Access | None) -> list[str]:
     """Return the names of the locks for the prefixes that a transaction has read and may write. Prefixes are shortened
     until they are few enough, and fit into a name."""
-    read = ("",) if reads.whole else tuple(each.prefix for each in reads.ranges)
+    prefixes = ("",) if reads.whole else tuple(each.prefix for each in reads.ranges)
     for length in reversed(range(LOCK_KEY_MAX)):
-        read = outermost(prefix[:length] for prefix in read)
-        if len(read) <= PREFIX_LOCKS_MAX:
+        prefixes = outermost(prefix[:length] for prefix in prefixes)
+        if len(prefixes) <= PREFIX_LOCKS_MAX:
             break
-    writable = read if access is None else Access(access.name, (), access.write).visible(*read)
+    writable = prefixes if access is None else Access(access.name, (), access.write).visible(*prefixes)
     return [lock_of_prefix(prefix) if prefix else WHOLE for prefix in writable[:PREFIX_LOCKS_MAX]]

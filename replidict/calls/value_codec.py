@@ -97,12 +97,12 @@ class ValueCodec:
         if converter is None:
             return ValueCodec(self.codec, self._options, exact, keep_unknown, self._reads)
         if converter.untagged is not None and exact is not False:
-            one, other = (kind.__name__ for kind in converter.untagged)
+            first, second = (kind.__name__ for kind in converter.untagged)
             keyspace.warned.once(
                 ("union", converter.untagged),
-                f"type={converter.name} has no tag that tells {one} from {other}. If a later version adds a class to "
-                "that union, this version may read its values as one of the old classes. Give each class a field such "
-                f"as kind: Literal[{one!r}] = {one!r}, or pass exact=False to accept this",
+                f"type={converter.name} has no tag that tells {first} from {second}. If a later version adds a class "
+                "to that union, this version may read its values as one of the old classes. Give each class a field "
+                f"such as kind: Literal[{first!r}] = {first!r}, or pass exact=False to accept this",
             )
         return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown, self._reads)
 
@@ -168,9 +168,10 @@ class ValueCodec:
             return True
         if value == original:
             return None
-        # A codec may have random output, and a class may be compared by identity. One of the two must be reliable.
-        again = codec.decode(data)
-        is_reliable = original == again or codec.encode(original) == codec.encode(again)
+        # The difference means nothing if the codec has random output and the class is also compared by identity.
+        # Decoding the same data once more shows whether that is so.
+        second_copy = codec.decode(data)
+        is_reliable = original == second_copy or codec.encode(original) == codec.encode(second_copy)
         return True if is_reliable else None
 
 
@@ -222,10 +223,10 @@ class TypedCodec(ValueCodec):
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
         try:
             trip = self._trips.exact(value) if self._exact else self._trips.usual(value)
-            harm = self._trips.harm(trip) if trip.found and self._exact is None else ()
+            harmful_changes = self._trips.harm(trip) if trip.found and self._exact is None else ()
         except (Mismatch, EncodingError) as error:
             raise self._refusal(key, error) from error
-        for each in harm:
+        for each in harmful_changes:
             self._keyspace.warned.once(
                 ("exact", each.owner or self._converter.name, each.field),
                 f"{self._field(each.owner, each.field)} is not read back as it was written for {self._where(key)}: "
@@ -279,7 +280,7 @@ class TypedCodec(ValueCodec):
                 return data
             unknown = self._unknown(stored, plain)
             if self.keeps_unknown:
-                return self._keeping(unknown, plain, data) if unknown else data
+                return self._encode_with_unknown(unknown, plain, data) if unknown else data
         except (Mismatch, EncodingError) as error:
             if not self.keeps_unknown:
                 return data
@@ -304,7 +305,7 @@ class TypedCodec(ValueCodec):
             old = UNREADABLE
         return guarded(list, unknown_fields(old, stored, self._converter.load(deepcopy(plain)), plain))
 
-    def _keeping(self, unknown: list[Unknown], plain: Any, data: bytes) -> bytes:
+    def _encode_with_unknown(self, unknown: list[Unknown], plain: Any, data: bytes) -> bytes:
         """Add the unknown fields to `plain`, which is the decoded `data`, and encode it. A field that would change the
         value is left out: a validator reads it, for instance as the former name of another field."""
         for each in unknown:
@@ -314,11 +315,12 @@ class TypedCodec(ValueCodec):
                     "list and give each a unique id, or, to replace one, remove it and add the new one in two writes"
                 )
         value = self._load(data)
-        unstable = {each.path for each in guarded(differences, value, self._load(data))}
+        # Some fields differ in every load, such as those from a default factory. They don't count as changes.
+        unstable_paths = {each.path for each in guarded(differences, value, self._load(data))}
 
         def changes_value() -> bool:
-            found = guarded(differences, value, self._converter.load(deepcopy(plain)))
-            return any(each.path not in unstable for each in found)
+            changes = guarded(differences, value, self._converter.load(deepcopy(plain)))
+            return any(each.path not in unstable_paths for each in changes)
 
         for each in unknown:
             each.keep()

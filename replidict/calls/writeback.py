@@ -69,7 +69,7 @@ class Assignments:
     def __init__(self) -> None:
         self._assigned: dict[int, _Object] = {}  # by id, as this run has first assigned them
         self._changed: dict[int, _Object] = {}  # likewise, those that an earlier run went on to change
-        self._found: dict[int, _Object] = {}  # the same objects, as they were at this run's first assignment
+        self._changed_at_start: dict[int, _Object] = {}  # the same objects, as they were at this run's first assignment
         self._reused: list[_Object] = []
 
     def add(self, source: ValueSource, value: Any) -> None:
@@ -77,24 +77,24 @@ class Assignments:
         if id(value) in self._assigned:
             return
         if not self._assigned:
-            self._look_at_changed()
+            self._record_changed_objects()
         self._assigned[id(value)] = _Object(source, value)
         earlier = self._changed.pop(id(value), None)
         if earlier is not None and earlier.has_changed():  # otherwise the function has reset it
             self._reused.append(earlier)
 
-    def _look_at_changed(self) -> None:
+    def _record_changed_objects(self) -> None:
         for identity, each in self._changed.items():
             try:
                 data = each.source.codec.encode(each.value, each.source.key)
             except Exception:  # noqa: BLE001 -- the program's codec may raise anything
                 reraise_signal()
             else:
-                self._found[identity] = _Object(each.source._replace(data=data), each.value)
+                self._changed_at_start[identity] = _Object(each.source._replace(data=data), each.value)
 
     def end_run(self) -> None:
         """Remember what this run has changed after assigning it."""
-        self._found.clear()
+        self._changed_at_start.clear()
         while self._assigned:
             identity, each = self._assigned.popitem()
             if each.has_changed():
@@ -109,9 +109,9 @@ class Assignments:
             by_key.setdefault(each.source.full_key, set()).add(each.source.data)
         under_any_key = {each.source.data for each in self._assigned.values()}
         for identity, each in self._changed.items():
-            found = self._found.get(identity)
-            assigned = by_key.get(each.source.full_key, under_any_key)  # this run may have chosen another key
-            if found is not None and each.source.data not in assigned and found.has_changed():
+            at_start = self._changed_at_start.get(identity)
+            assigned_data = by_key.get(each.source.full_key, under_any_key)  # this run may have chosen another key
+            if at_start is not None and each.source.data not in assigned_data and at_start.has_changed():
                 yield each
 
     def check(self) -> None:
@@ -137,7 +137,11 @@ class Writeback:
         self._objects: dict[Hashable, list[_Object]] = {}
 
     def read(self, source: ValueSource) -> Any:
-        """Return the object of a key. A view with another type gets its own, with the changes so far."""
+        """Return the value of a key. Repeated reads return the same object, so that changes to it add up.
+
+        A view with a different `type=` needs a separate object. The changes to the key's other objects are stored
+        first, so that the new object includes them.
+        """
         objects = self._objects.get(source.full_key, [])
         if not all(each.source.codec.has_type_of(source.codec) for each in objects):
             self._store_changes(source.full_key)
@@ -196,7 +200,7 @@ class Writeback:
         for each in in_doubt:
             if not self._is_outdated(each):
                 self._store(each)
-        self._objects[full_key] = objects  # `stored` has replaced them
+        self._objects[full_key] = objects  # each `_store` calls `stored`, which resets this list
 
     def _is_outdated(self, kept: _Object) -> bool:
         return kept.source.data != _present_data(kept.source, self._writes)
@@ -212,8 +216,8 @@ class Writeback:
 
 def _present_data(source: ValueSource, writes: Mapping[Hashable, Any]) -> bytes | None:
     """Return the encoded value of a key after the transaction's writes so far, or None if they have deleted it."""
-    own = writes.get(source.full_key)
-    return source.data if own is None else own.value
+    write = writes.get(source.full_key)
+    return source.data if write is None else write.value
 
 
 class Copies:
@@ -267,9 +271,9 @@ class Copies:
 def _is_kept(copy: _Object) -> bool:
     """Whether a value was returned or stored elsewhere. The variables of the function that has the transaction's
     `with` block don't count."""
-    others = _references(copy) - _references(_Object(copy.source, object()))
-    variables = program_frame().f_locals.values() if others else ()
-    return others > sum(each is copy.value for each in variables)
+    outside_references = _references(copy) - _references(_Object(copy.source, object()))
+    variables = program_frame().f_locals.values() if outside_references else ()
+    return outside_references > sum(each is copy.value for each in variables)
 
 
 def _references(copy: _Object) -> int:

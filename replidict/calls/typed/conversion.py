@@ -63,7 +63,7 @@ class Converter:
         self.name = annotation.__name__ if isinstance(annotation, type) else _short_name(annotation)
         try:
             parts = _parts_of(annotation)
-            _check_supported(parts)
+            _check_supported(annotation, parts)
             self.untagged = _untagged_pair(parts)
             """Two classes of a union in this type that no tag tells apart, or None."""
         except (TypeError, NameError) as error:
@@ -159,21 +159,21 @@ def _uses_pydantic(part: Any) -> bool:
     )
 
 
-def _check_supported(parts: list[Any]) -> None:
+def _check_supported(annotation: Any, parts: list[Any]) -> None:
     """Raise `TypeError` for types that pydantic accepts, although their values could never be read back."""
-    whole = get_origin(parts[0]) or parts[0]
-    if not isinstance(whole, type) and type(whole).__module__ not in ("typing", "typing_extensions"):
+    outer_type = get_origin(annotation) or annotation
+    if not isinstance(outer_type, type) and type(outer_type).__module__ not in ("typing", "typing_extensions"):
         raise TypeError("it is not a class or a type annotation")
-    for part in _parts_of(parts[0], within_models=False):  # a model may exclude or serialize such a field
+    for part in _parts_of(annotation, within_models=False):  # a model may exclude or serialize such a field
         if any(part is kind for kind in (Callable, Generator, Iterable, Iterator, type)):
             raise TypeError(f"a value of type {part.__name__} is not data")
     for union in _unions_in(parts):
-        members = [(kind, fields) for kind in get_args(union) if (fields := _distinguishing(kind)) is not None]
-        for (one, fields), (other, others) in combinations(members, 2):
-            if fields == others:
+        members = [(kind, fields) for kind in get_args(union) if (fields := _fields_if_untagged(kind)) is not None]
+        for (first, first_fields), (second, second_fields) in combinations(members, 2):
+            if first_fields == second_fields:
                 raise TypeError(
-                    f"{one.__name__} and {other.__name__} have the same fields, so they can't be told apart: give each "
-                    "a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
+                    f"{first.__name__} and {second.__name__} have the same fields, so they can't be told apart: give "
+                    "each a field such as kind: Literal['login'], or use msgspec.Struct with tag=True"
                 )
 
 
@@ -193,10 +193,12 @@ def _untagged_pair(parts: list[Any]) -> tuple[type, type] | None:
             for kind in kinds
             if (fields := _field_types(kind)) is not None and not getattr(kind, "__pydantic_root_model__", False)
         ]
-        for (one, tags), (other, others) in combinations(records, 2):
-            has_tag = any(tags[name].isdisjoint(others[name]) for name in tags.keys() & others.keys())
-            if not has_tag and not (_forbids_extra(one) and _forbids_extra(other)):
-                return one, other
+        for (first, first_tags), (second, second_tags) in combinations(records, 2):
+            has_tag = any(
+                first_tags[name].isdisjoint(second_tags[name]) for name in first_tags.keys() & second_tags.keys()
+            )
+            if not has_tag and not (_forbids_extra(first) and _forbids_extra(second)):
+                return first, second
     return None
 
 
@@ -227,7 +229,7 @@ def _forbids_extra(kind: Any) -> bool:
     return config.get("extra") == "forbid"
 
 
-def _distinguishing(kind: Any) -> dict[str, Any] | None:
+def _fields_if_untagged(kind: Any) -> dict[str, Any] | None:
     """Return the fields of a union's member, if nothing else tells it from the other members."""
     validators = getattr(kind, "__pydantic_decorators__", None)
     if validators is not None and (validators.field_validators or validators.model_validators):
@@ -251,12 +253,12 @@ class _Msgspec:
         self._annotation = annotation
         self._schema = schema.type_info(annotation)
         self._has_named_tuples = False
-        handed_over = []
+        pydantic_classes = []
         for node in _nodes_of(self._schema, {}):
             if isinstance(node, schema.CustomType) and is_model(node.cls):
-                _pydantic_for(node.cls)
+                _pydantic_for(node.cls)  # raises `TypeError` if pydantic refuses the class
             elif isinstance(node, schema.CustomType) and other_classes:
-                handed_over.append(node.cls)
+                pydantic_classes.append(node.cls)
                 if not _is_path(node.cls):
                     _pydantic_for(node.cls)
             elif isinstance(node, schema.CustomType) and node.cls is not object:
@@ -266,7 +268,9 @@ class _Msgspec:
             elif isinstance(node, schema.UnionType) and is_ambiguous(node):
                 raise TypeError("msgspec can't tell a NamedTuple from the other members of a union")
             self._has_named_tuples |= isinstance(node, schema.NamedTupleType)
-        if any(_uses_pydantic(part) and part not in handed_over for part in _parts_of(annotation, within_models=False)):
+        if any(
+            _uses_pydantic(part) and part not in pydantic_classes for part in _parts_of(annotation, within_models=False)
+        ):
             raise TypeError("msgspec would skip pydantic's constraints")
 
     def dump(self, value: Any) -> Any:
@@ -331,12 +335,12 @@ class _Pydantic:
             self._adapter.rebuild()  # raises an error if a forward reference is undefined
         except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
             raise TypeError(f"pydantic: {re.split(r'[.] ', error.message)[0]}") from error
-        self._invalid = pydantic.ValidationError
+        self._validation_error = pydantic.ValidationError
         self._by_alias = not any(map(_has_confusable_alias, parts))
         self._aliases = {pair for part in parts if is_model(part) for pair in aliases_of(part)}
         self._any_alias = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(alias)) for _, alias in self._aliases))
         literals = [each for part in parts if get_origin(part) is Literal for each in get_args(part)]
-        self._members = [each for each in literals if isinstance(each, Enum)]
+        self._enum_members = [each for each in literals if isinstance(each, Enum)]
 
     def dump(self, value: Any) -> Any:
         try:
@@ -352,7 +356,8 @@ class _Pydantic:
     def load(self, data: Any) -> Any:
         if not self._aliases or not self._has_name_and_alias(data):
             return self._validate(data, self._by_alias)
-        # pydantic prefers an alias to the field's own name. Only a value shows which dicts belong to which class.
+        # pydantic would prefer the alias to the field's own name. So validate once, to learn which dicts belong to
+        # which class, then remove those aliases, and validate again.
         try:
             value = self._validate(data, self._by_alias)
         except Mismatch:
@@ -374,7 +379,7 @@ class _Pydantic:
             try:
                 # A strict model would refuse plain data, such as the value of an enum.
                 return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=by_alias)
-            except self._invalid as error:
+            except self._validation_error as error:
                 before = data
                 data = self._with_members(data, error.errors())
                 if data is before:  # no enum was the cause
@@ -384,13 +389,13 @@ class _Pydantic:
 
     def _with_members(self, data: Any, errors: list[Any]) -> Any:
         """Put back the members of enums that a `Literal` names, because pydantic does not accept their values there."""
-        for error in errors if self._members else ():
+        for error in errors if self._enum_members else ():
             location = error["loc"]
             if error["type"] == "union_tag_invalid":
                 location = (*location, error["ctx"]["discriminator"].partition(" | ")[0].strip("'"))
             elif error["type"] != "literal_error":
                 continue
-            data = _with_member(data, location, [each for each in self._members if repr(each) in error["msg"]])
+            data = _with_member(data, location, [each for each in self._enum_members if repr(each) in error["msg"]])
         return data
 
 

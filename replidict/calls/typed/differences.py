@@ -45,40 +45,40 @@ _COLLECTIONS = (*SEQUENCES, Set)
 
 
 def differences(value: Any, back: Any, is_default: bool = False) -> list[Difference]:
-    """Return the parts of `value` that are different in `back`.
+    """Return the parts of `value` that are different in `back`, which is what a reader gets after `value` is stored.
 
     `is_default` is True within the default of a model's field, which pydantic converts only when it reads it.
     """
     kind = type(value)
-    other = type(back)
-    if kind is other and kind in SCALARS:
+    back_kind = type(back)
+    if kind is back_kind and kind in SCALARS:
         return [] if _is_same_scalar(value, back) else [_CHANGED]
     if value is back:
         return []
     fields = fields_of(value)
-    others = fields_of(back)
-    if fields is not None and others is not None:
-        if _is_same_class(kind, other):
-            return _of_fields(value, back, fields, others)
-    elif fields is None and others is None:
+    back_fields = fields_of(back)
+    if fields is not None and back_fields is not None:
+        if _is_same_class(kind, back_kind):
+            return _of_fields(value, back, fields, back_fields)
+    elif fields is None and back_fields is None:
         if isinstance(value, _COLLECTIONS) and isinstance(back, _COLLECTIONS):
             return _of_items(value, back, is_default)
         if isinstance(value, Mapping) and isinstance(back, Mapping):
             return _of_mapping(value, back, is_default)
-        if kind is other:
+        if kind is back_kind:
             return _of_object(value, back)
         if value == back:  # for instance, 1 in a float field
             return []
-    return [_CHANGED if is_default and fields is None else _other_class(kind, other)]
+    return [_CHANGED if is_default and fields is None else _other_class(kind, back_kind)]
 
 
 def _is_same_scalar(value: Any, back: Any) -> bool:
     kind = type(value)
     if kind is dt.datetime:  # `==` ignores `fold` within a zone, and is never true for a repeated hour across zones
         offset = value.utcoffset()
-        other = back.utcoffset()
-        if offset is not None and other is not None:
-            return bool(value.replace(tzinfo=None) - back.replace(tzinfo=None) == offset - other)
+        back_offset = back.utcoffset()
+        if offset is not None and back_offset is not None:
+            return bool(value.replace(tzinfo=None) - back.replace(tzinfo=None) == offset - back_offset)
     elif kind is Decimal and (value.is_nan() or back.is_nan()):  # a signalling NaN can't be compared
         return bool(value.is_nan() and back.is_nan())
     return bool(value == back or (value != value and back != back))
@@ -97,35 +97,38 @@ def _within(step: str, found: list[Difference]) -> list[Difference]:
     return [each._replace(path=step + each.path) for each in found]
 
 
-def _of_fields(value: Any, back: Any, fields: dict[str, Any], others: dict[str, Any]) -> list[Difference]:
-    """Compare two objects of the same class, whose fields are `fields` and `others`."""
+def _of_fields(value: Any, back: Any, fields: dict[str, Any], back_fields: dict[str, Any]) -> list[Difference]:
+    """Compare two objects of the same class, whose fields are `fields` and `back_fields`."""
     kind: Any = type(value)
-    given = getattr(value, "__pydantic_fields_set__", fields)
-    found = {}
+    set_fields = getattr(value, "__pydantic_fields_set__", fields)
+    by_field = {}
     for name, field in fields.items():
-        if name not in others:
-            found[name] = [_LOST]
-        elif different := differences(field, others[name], name not in given):
-            was_read = name in getattr(back, "__pydantic_fields_set__", others)
-            if was_read and not _is_reset(kind, name, field, others[name]):
-                found[name] = different
+        if name not in back_fields:
+            by_field[name] = [_LOST]
+        elif different := differences(field, back_fields[name], name not in set_fields):
+            was_read = name in getattr(back, "__pydantic_fields_set__", back_fields)
+            if was_read and not _is_reset(kind, name, field, back_fields[name]):
+                by_field[name] = different
             else:  # the stored data was ignored or overwritten
-                found[name] = [*(each for each in different if each.kind == "class"), _LOST]
-    if len(others) > len(fields) and not is_model(kind):  # a field that was unset has got its default
-        found |= {name: [_LOST] for name in others if name not in fields}
+                by_field[name] = [*(each for each in different if each.kind == "class"), _LOST]
+    if len(back_fields) > len(fields) and not is_model(kind):  # a field that was unset has got its default
+        by_field |= {name: [_LOST] for name in back_fields if name not in fields}
     for name in getattr(kind, "__sqlmodel_relationships__", ()):
         if vars(value).get(name):  # it has been set or loaded
-            found[name] = [_LOST]
+            by_field[name] = [_LOST]
     for name, extra in (getattr(value, "__pydantic_extra__", None) or {}).items():
         if name in kind.__pydantic_fields__ and differences(getattr(value, name), extra):
-            found[name] = [Difference("class", "an extra key would replace the field of that name: rename one of them")]
+            by_field[name] = [
+                Difference("class", "an extra key would replace the field of that name: rename one of them")
+            ]
     for name in _without_init(kind):
-        # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
-        if fields.get(name) != others.get(name) == others.get(name):
-            found[name] = [Difference("class", "a field with init=False would lose its value")]
+        # pydantic ignores what is stored for such a field.
+        back_field = back_fields.get(name)
+        if fields.get(name) != back_field and back_field == back_field:  # NaN, which is unequal to itself, may pass
+            by_field[name] = [Difference("class", "a field with init=False would lose its value")]
     return [
         each if each.owner else each._replace(owner=kind, field=name)
-        for name, different in found.items()
+        for name, different in by_field.items()
         for each in _within(f".{name}", different)
     ]
 
@@ -150,54 +153,55 @@ def _without_init(kind: Any) -> list[str]:
 
 def _of_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], is_default: bool) -> list[Difference]:
     """Compare two mappings. If a key was changed, the item at the same position is compared."""
-    in_order = list(back) if len(back) == len(value) else None
-    found = [_CHANGED] if len(back) > len(value) else []
+    back_keys = list(back) if len(back) == len(value) else None
+    result = [_CHANGED] if len(back) > len(value) else []
     for position, (key, item) in enumerate(value.items()):
         if key in back:
             different = differences(item, back[key], is_default)
-        elif in_order is not None:  # the key itself has changed
-            other = in_order[position]
-            different = differences(key, other, is_default) + differences(item, back[other], is_default)
+        elif back_keys is not None:  # the key itself has changed
+            back_key = back_keys[position]
+            different = differences(key, back_key, is_default) + differences(item, back[back_key], is_default)
         else:
             different = [Difference("lost", "the key would be lost")]
         if different:
-            found += _within(f"[{brief(key)}]", different)
-    return found
+            result += _within(f"[{brief(key)}]", different)
+    return result
 
 
 def _of_items(value: Any, back: Any, is_default: bool) -> list[Difference]:
+    """Compare two sequences or sets."""
     kinds = list(map(type, value))
-    others = list(map(type, back))
-    found = []
+    back_kinds = list(map(type, back))
+    result = []
     if isinstance(value, deque) and value.maxlen not in (None, getattr(back, "maxlen", None)):
-        found.append(Difference("lost", "the maxlen of the deque would be lost"))
+        result.append(Difference("lost", "the maxlen of the deque would be lost"))
     if isinstance(value, Set) or isinstance(back, Set):
         for kind in set(kinds) - SCALARS:  # a set has no positions by which to pair the items
-            if others and not any(_is_same_class(kind, other) for other in set(others)):
-                return _within("[...]", [_other_class(kind, others[0])])
-        return found + _within("[...]", _of_set(value, back))
-    if kinds != others and set(kinds) == set(others):  # a validator has sorted or filtered the items
-        return [*found, _CHANGED]
+            if back_kinds and not any(_is_same_class(kind, other) for other in set(back_kinds)):
+                return _within("[...]", [_other_class(kind, back_kinds[0])])
+        return result + _within("[...]", _of_set(value, back))
+    if kinds != back_kinds and set(kinds) == set(back_kinds):  # a validator has sorted or filtered the items
+        return [*result, _CHANGED]
     for position, (item, other) in enumerate(zip(value, back, strict=False)):
         if different := differences(item, other, is_default):
-            found += _within(f"[{position}]", different)
-    return found if len(value) == len(back) else [*found, _CHANGED]
+            result += _within(f"[{position}]", different)
+    return result if len(value) == len(back) else [*result, _CHANGED]
 
 
 def _of_set(value: Any, back: Any) -> list[Difference]:
     """Compare two sets, up to the first item that has no match."""
     if not (isinstance(value, Set) and isinstance(back, Set) and len(value) == len(back)):
         return [_CHANGED]
-    equal = {item: item for item in back}
-    found = []
-    strays = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
+    back_items = {item: item for item in back}
+    result = []
+    unmatched = [item for item in back if item not in value]  # such as NaN, or objects that are compared by identity
     for item in value:
-        candidates = [equal[item]] if item in equal else strays
+        candidates = [back_items[item]] if item in back_items else unmatched
         if all(differences(item, other) for other in candidates):
             different = differences(item, candidates[0]) if len(candidates) == 1 else []
-            found += [each for each in different if each.kind != "class"] or [_CHANGED]
+            result += [each for each in different if each.kind != "class"] or [_CHANGED]
             break
-    return found
+    return result
 
 
 def _of_object(value: Any, back: Any) -> list[Difference]:
@@ -209,7 +213,8 @@ def _of_object(value: Any, back: Any) -> list[Difference]:
             return []
     with ignoring(Exception):  # the class may not define `==`, so compare the state that `copy.copy` would use
         state = value.__reduce_ex__(2)
-        other = back.__reduce_ex__(2)
-        if not any(state[3:]) and not differences(state[1:3], other[1:3]):
+        back_state = back.__reduce_ex__(2)
+        # [1:3] are the constructor's arguments and the attributes. [3:] are iterators, which can't be compared.
+        if not any(state[3:]) and not differences(state[1:3], back_state[1:3]):
             return []
     return [_CHANGED]

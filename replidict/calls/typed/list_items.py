@@ -45,30 +45,32 @@ class ListItem(NamedTuple):
 def paired(olds: list[ListItem], news: list[ListItem]) -> tuple[dict[int, int], list[int]]:
     """Return the new position of each old item that was found, and the old items whose fate is unclear: each of them
     may have been removed, or may be one of the new items."""
-    found: dict[int, int] = {}
+    moves: dict[int, int] = {}
     unclear: list[int] = []
     # First pair the items that have not changed.
-    after = _grouped(news, _known_content)
-    for content, before in _grouped(olds, _known_content).items():
-        if 0 < len(after[content]) < len(before) and any(olds[each].data != olds[before[0]].data for each in before):
-            unclear += before  # some of them are gone, and they differ only in unknown fields
+    new_groups = _grouped(news, _known_content)
+    for content, old_positions in _grouped(olds, _known_content).items():
+        some_are_gone = 0 < len(new_groups[content]) < len(old_positions)
+        if some_are_gone and any(olds[each].data != olds[old_positions[0]].data for each in old_positions):
+            unclear += old_positions  # they differ only in unknown fields, so any of them may be the one that is gone
         else:
-            found.update(zip(before, after[content], strict=False))
-    free = set(range(len(news))) - set(found.values())
-    if not free or len(found) == len(olds):
-        return found, unclear
+            moves.update(zip(old_positions, new_groups[content], strict=False))
+    unpaired_new = set(range(len(news))) - set(moves.values())
+    if not unpaired_new or len(moves) == len(olds):
+        return moves, unclear
     # Then pair the changed items by their identity.
-    after = _grouped(news, _identity)
-    missing: list[int] = []
-    for (kind, identity), before in _grouped(olds, _identity).items():
-        now = after[kind, identity]
-        if identity and len(before) == len(now) == 1 and before[0] not in found and now[0] in free:
-            found[before[0]] = now[0]
-            free.remove(now[0])
-        elif now or "id" not in dict(identity):  # an item whose `id` is gone was simply removed
-            missing += [position for position in before if position not in found]
-    kinds = {type(news[position].value) for position in free}
-    return found, unclear + [position for position in missing if type(olds[position].value) in kinds]
+    new_groups = _grouped(news, _identity)
+    unpaired_old: list[int] = []
+    for (kind, identity), old_positions in _grouped(olds, _identity).items():
+        new_positions = new_groups[kind, identity]
+        is_unique = identity and len(old_positions) == len(new_positions) == 1
+        if is_unique and old_positions[0] not in moves and new_positions[0] in unpaired_new:
+            moves[old_positions[0]] = new_positions[0]
+            unpaired_new.remove(new_positions[0])
+        elif new_positions or "id" not in dict(identity):  # an item whose `id` is gone was simply removed
+            unpaired_old += [position for position in old_positions if position not in moves]
+    kinds = {type(news[position].value) for position in unpaired_new}
+    return moves, unclear + [position for position in unpaired_old if type(olds[position].value) in kinds]
 
 
 def _grouped(items: list[ListItem], by: Callable[[Any, Any], Trait]) -> defaultdict[tuple[type, Trait], list[int]]:
@@ -108,13 +110,13 @@ def _known_content(value: Any, data: Any) -> Hashable:
 def _identity(value: Any, data: Any) -> frozenset[tuple[str, Hashable]]:
     """Return the fields that identify an item: `id` or, without that, the str, UUID and `..._id` fields that have no
     fixed default. There may be none."""
-    found: set[tuple[str, Hashable]] = set()
+    id_fields: set[tuple[str, Hashable]] = set()
     for name, part, stored, default in _fields(value, data):
         kind: Any = type(part)
         if name == "id" and stored is not None and stored != default:
             return frozenset({(name, str(stored))})
         if field_names(kind) is not None:
-            found |= {(f"{name}.{inner}", each) for inner, each in _identity(part, stored)}
+            id_fields |= {(f"{name}.{inner}", each) for inner, each in _identity(part, stored)}
         elif (kind in (str, UUID) or name.endswith("_id")) and not isinstance(default, str | int | None):
-            found.add((name, str(stored)))
-    return frozenset(found)
+            id_fields.add((name, str(stored)))
+    return frozenset(id_fields)

@@ -87,29 +87,33 @@ def unknown_fields(old: Any, stored: Any, new: Any, data: Any) -> Iterator[Unkno
     if old is not UNREADABLE and type(old) is not kind:
         return
     for name, field in _not_known(kind, old, stored):
-        if name >= len(data) if isinstance(data, list | tuple) else name not in data:
+        is_missing = name >= len(data) if isinstance(data, list | tuple) else name not in data
+        if is_missing:
             yield Unknown(kind, name, field, data)
     stored = by_names(kind, stored) if isinstance(stored, dict) else stored
-    olds = parts(old, stored)
-    news = parts(new, data)
+    old_parts = parts(old, stored)
+    new_parts = parts(new, data)
     # Find where each part of the old value is in the new one, and then search these pairs recursively.
-    steps = {step: step for step in news}
+    moves = {step: step for step in new_parts}
     if isinstance(old, Mapping) and isinstance(new, Mapping) and len(old) == len(stored):  # 7 and "7" are the same key
-        was = _stored_keys(old, stored)
-        now = _stored_keys(new, data)
-        steps = {was[key]: now[key] for key in now if key in was}
+        old_keys = _stored_keys(old, stored)
+        new_keys = _stored_keys(new, data)
+        moves = {old_keys[key]: new_keys[key] for key in new_keys if key in old_keys}
     elif isinstance(old, Set) and new and len({*map(type, old), *map(type, new)}) > 1:
         yield from _unplaced_fields_in_set(old, stored)
         return
     elif _is_list_of_records(old, new, stored):
-        any_new = next(iter(news.values()), UNREADABLE)
-        before = [ListItem(olds.get(position, any_new), item) for position, item in enumerate(stored)]
-        steps, unclear = paired(before, [ListItem(news.get(at, any_new), item) for at, item in enumerate(data)])
+        any_new = next(iter(new_parts.values()), UNREADABLE)
+        old_items = [ListItem(old_parts.get(position, any_new), item) for position, item in enumerate(stored)]
+        new_items = [ListItem(new_parts.get(position, any_new), item) for position, item in enumerate(data)]
+        moves, unclear = paired(old_items, new_items)
         for position in unclear:
-            yield from _unplaced_fields(*before[position])
-    for source, target in steps.items():
-        if target in news and (source in stored if isinstance(stored, dict) else source < len(stored)):
-            yield from unknown_fields(olds.get(source, UNREADABLE), stored[source], news[target], data[target])
+            yield from _unplaced_fields(*old_items[position])
+    for source, target in moves.items():
+        if target in new_parts and (source in stored if isinstance(stored, dict) else source < len(stored)):
+            yield from unknown_fields(
+                old_parts.get(source, UNREADABLE), stored[source], new_parts[target], data[target]
+            )
 
 
 def _is_list_of_records(old: Any, new: Any, stored: Any) -> bool:
@@ -126,18 +130,18 @@ def _not_known(kind: Any, old: Any, stored: Any) -> list[tuple[Any, Any]]:
     """Return the name and the data of each field of a record that its class doesn't know."""
     names = field_names(kind)
     tag_field = getattr(getattr(kind, "__struct_config__", None), "tag_field", None)
-    if not isinstance(stored, dict):
+    if not isinstance(stored, dict):  # an `array_like` Struct stores its tag, and then its fields by position
         return [] if names is None else list(enumerate(stored))[len(names) + (tag_field is not None) :]
     if names is not None:
         if stored.keys() <= names.keys():
             return []
-        read = names.keys() & stored.keys()
-        for name, path in alias_paths(kind):
+        fields_with_value = names.keys() & stored.keys()
+        for name, path in alias_paths(kind):  # a key that is read as an alias is not unknown
             if len(path) > 1:
                 stored = _without(path, stored)
-            elif name not in read and path[0] in stored:  # otherwise the field has its value from another key
+            elif name not in fields_with_value and path[0] in stored:  # each field reads only one of its keys
                 stored = _without(path, stored)
-                read.add(name)
+                fields_with_value.add(name)
         return [(name, field) for name, field in stored.items() if name not in names and name != tag_field]
     is_typed_dict = isinstance(old, Mapping) and old.keys() < stored.keys()  # it has ignored the unknown keys
     return [(name, field) for name, field in stored.items() if is_typed_dict and name not in old]
@@ -160,7 +164,8 @@ def _unplaced_fields(value: Any, stored: Any) -> Iterator[Unknown]:
 
 
 def incomplete_objects(value: Any, stored: Any) -> Iterator[tuple[Any, Any, list[tuple[Any, Any]]]]:
-    """Yield each object in a value that lacks stored fields, with its plain data, and the name and data of those."""
+    """Yield each object in a value whose class doesn't know all of its stored fields. Each result has the object, its
+    plain data, and the name and data of each unknown field."""
     if type(stored) not in NESTED:
         return
     value = without_root(value)
@@ -221,16 +226,16 @@ def adopt_defaults(value: Any, data: Any, other: Any, other_data: Any) -> None:
     kind: Any = type(value)
     if type(value) is not type(other) or type(data) not in NESTED:
         return
-    mine = parts(value, data)
-    others = parts(other, other_data)
+    value_parts = parts(value, data)
+    other_parts = parts(other, other_data)
     if (names := field_names(kind)) is not None:
         if isinstance(data, dict):
-            given = {*data, *(name for name, alias in aliases_of(kind) if alias in data)}
+            names_in_data = {*data, *(name for name, alias in aliases_of(kind) if alias in data)}
         else:
-            given = set(list(names)[: len(mine)])
+            names_in_data = set(list(names)[: len(value_parts)])
         assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
-        for stored, name in names.items():
-            if stored not in given and defaults_of(kind)[name] is FACTORY:
+        for stored_name, name in names.items():
+            if stored_name not in names_in_data and defaults_of(kind)[name] is FACTORY:
                 assign(value, name, getattr(other, name))
-    for step in mine.keys() & others.keys():
-        adopt_defaults(mine[step], data[step], others[step], other_data[step])
+    for step in value_parts.keys() & other_parts.keys():
+        adopt_defaults(value_parts[step], data[step], other_parts[step], other_data[step])

@@ -116,7 +116,8 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
     Args:
         value: The value.
         hook: Returns the plain data for a pydantic model, or for an object of an unknown class.
-        original: If pydantic has dumped `value`, the object that it was given. pydantic drops those names, too.
+        original: If `value` is pydantic's dump of an object, that object. It supplies the field names of each
+            `NamedTuple`, which pydantic drops, too.
     """
     kind = type(value)
     if kind in SCALARS:
@@ -134,12 +135,14 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
         originals = original if isinstance(original, Mapping) else fields_of(original) or {}
         return {_plain_key(key, hook): plain(item, hook, originals.get(key)) for key, item in value.items()}
     if isinstance(value, SEQUENCES):
-        paired = original if isinstance(original, SEQUENCES) and len(original) == len(value) else [None] * len(value)
-        items = [plain(item, hook, before) for item, before in zip(value, paired, strict=True)]
+        original_items = (
+            original if isinstance(original, SEQUENCES) and len(original) == len(value) else [None] * len(value)
+        )
+        items = [plain(item, hook, original_item) for item, original_item in zip(value, original_items, strict=True)]
         return tuple(items) if isinstance(value, tuple) else items
     if isinstance(value, Set):
-        equal = {item: item for item in original} if isinstance(original, Set) else {}
-        items = [plain(item, hook, equal.get(item)) for item in value]
+        original_members = {item: item for item in original} if isinstance(original, Set) else {}
+        items = [plain(item, hook, original_members.get(item)) for item in value]
         try:
             return frozenset(items) if isinstance(value, frozenset) else set(items)
         except TypeError:  # the items have become dicts
@@ -220,8 +223,8 @@ def alias_paths(kind: Any) -> list[tuple[str, list[Any]]]:
 
 def by_names(kind: Any, stored: dict[Any, Any]) -> dict[Any, Any]:
     """Return a record that also has each field under its own name, if it was stored under an alias."""
-    found: dict[Any, Any] = {}
+    aliased_fields: dict[Any, Any] = {}
     for name, path in alias_paths(kind):
         with suppress(LookupError, TypeError):
-            found.setdefault(name, reduce(getitem, path, stored))
-    return found | stored
+            aliased_fields.setdefault(name, reduce(getitem, path, stored))
+    return aliased_fields | stored

@@ -55,9 +55,10 @@ class RecentReads:
         return not (self._newer or self._older)
 
     def note(self, key: Hashable, value: Any, stored: Any, size: int) -> None:
-        """Note that a value was read from a full key, whose plain data is `stored` and has `size` encoded bytes."""
-        found = [] if _is_flat_and_complete(value, stored) else list(incomplete_objects(value, stored))
-        if not found:
+        """Remember the objects in a value that lack some of their stored fields. The value was read from the full key
+        `key`. Its plain data is `stored`, which has `size` encoded bytes."""
+        incomplete = [] if _is_flat_and_complete(value, stored) else list(incomplete_objects(value, stored))
+        if not incomplete:
             self._newer.pop((key,), None)
             self._older.pop((key,), None)
             return
@@ -65,14 +66,14 @@ class RecentReads:
             self._older = self._newer
             self._newer = {}
             self._size = 0
-        self._size += size + OBJECT_BYTES * len(found)
-        for owner, data, fields in reversed(found):  # the key then refers to the outermost object
-            own = set(map(id, _children(owner)))
-            marks = {id(each): each for each in _children(data) if id(each) in own and _is_mark(each)}
+        self._size += size + OBJECT_BYTES * len(incomplete)
+        for owner, data, fields in reversed(incomplete):  # the key then refers to the outermost object
+            field_ids = set(map(id, _children(owner)))
+            marks = {id(each): each for each in _children(data) if id(each) in field_ids and _is_mark(each)}
             # A validator may have moved the data to a field that the class knows.
             if unknown := [(name, field) for name, field in fields if id(field) not in marks]:
-                clues = [(key,), type(owner), id(owner), *marks]
-                self._newer.update(dict.fromkeys(clues, _Read(key, owner, marks, unknown)))
+                index_keys = [(key,), type(owner), id(owner), *marks]
+                self._newer.update(dict.fromkeys(index_keys, _Read(key, owner, marks, unknown)))
 
     def lost(
         self, key: Hashable, value: Any, present: bytes | None, data: bytes, decode: Callable[[bytes], Any]
@@ -81,15 +82,15 @@ class RecentReads:
         under a full key, in place of `present`."""
         if not (reads := self._origins(key, value, present is None)):
             return
-        after = _count_fields(decode(data))
-        before = _count_fields(decode(present)) if present is not None else None
-        needed = Counter[tuple[Any, str]]()
+        new_counts = _count_fields(decode(data))
+        old_counts = _count_fields(decode(present)) if present is not None else None
+        read_counts = Counter[tuple[Any, str]]()
         for read in reads:
             for name, field in read.unknown:
                 pair = (name, repr(field))
-                needed[pair] += 1
-                is_outdated = before is not None and read.key == key and before[pair] < needed[pair]
-                if after[pair] < needed[pair] and not is_outdated:
+                read_counts[pair] += 1
+                was_already_gone = old_counts is not None and read.key == key and old_counts[pair] < read_counts[pair]
+                if new_counts[pair] < read_counts[pair] and not was_already_gone:
                     yield type(read.owner), name, read.key
 
     def _find(self, clue: Any) -> _Read | None:
@@ -99,18 +100,21 @@ class RecentReads:
         """Return the reads from which the parts of a value seem to be copied. A part matches a read if it is the same
         object, or shares half of its marks (see `_is_mark`). If none does and the key is absent, try the last read of
         that key, and then a similar object of the same class."""
-        found = {}
+        origins = {}
         for part in _walk(value):
-            own = set(map(id, _children(part)))
-            for read in filter(None, map(self._find, [id(part), *own])):
-                is_copy = type(part) is type(read.owner) and 2 * len(own & read.marks.keys()) >= len(read.marks) > 0
+            field_ids = set(map(id, _children(part)))
+            for read in filter(None, map(self._find, [id(part), *field_ids])):
+                shares_marks = 2 * len(field_ids & read.marks.keys()) >= len(read.marks) > 0
+                is_copy = type(part) is type(read.owner) and shares_marks
                 if part is read.owner or is_copy:
-                    found[id(read)] = read
-        if found or not is_absent:
-            return list(found.values())
-        if (last := self._find((key,))) is not None:
-            return [last]
-        return [last for part in _walk(value) if (last := self._find(type(part))) and _resembles(part, last)][:1]
+                    origins[id(read)] = read
+        if origins or not is_absent:
+            return list(origins.values())
+        if (last_read := self._find((key,))) is not None:
+            return [last_read]
+        return [
+            last_read for part in _walk(value) if (last_read := self._find(type(part))) and _resembles(part, last_read)
+        ][:1]
 
 
 def _resembles(value: Any, read: _Read) -> bool:

@@ -51,7 +51,7 @@ class RoundTrips:
         trip = self._best(value)
         if not trip.found:
             return trip
-        if harm := _lost(trip) or self._unsettled(trip, self._best):
+        if harm := _lost(trip) or self._second_trip_changes(trip, self._best):
             raise Mismatch(f"{harm[0].described()}, which exact=True does not allow")
         return trip
 
@@ -59,10 +59,10 @@ class RoundTrips:
         """Return the differences of a `usual` trip that are not just normalization: lost parts, changes by a
         serializer, and what a second round trip would change again."""
         try:
-            by_serializers = guarded(differences, self._unserialized(trip).back, trip.back)
+            by_serializers = guarded(differences, self._without_serializers(trip).back, trip.back)
         except (Mismatch, EncodingError):
             return trip.found
-        return _lost(trip) + by_serializers + self._unsettled(trip, self.usual)
+        return _lost(trip) + by_serializers + self._second_trip_changes(trip, self.usual)
 
     def _trip(self, value: Any, data: Any) -> Trip:
         encoded = self._encode(data)
@@ -82,11 +82,11 @@ class RoundTrips:
                 return self._trip(value, self._converter.dump_own(value))
             raise
         try:
-            return self._unserialized(trip) if trip.found else trip
+            return self._without_serializers(trip) if trip.found else trip
         except (Mismatch, EncodingError) as error:
             raise Mismatch(f"{trip.found[0].described()}, which exact=True does not allow") from error
 
-    def _unserialized(self, trip: Trip) -> Trip:
+    def _without_serializers(self, trip: Trip) -> Trip:
         return self._trip(trip.value, guarded(self._restored, trip.value, trip.back, trip.data))
 
     def _restored(self, value: Any, back: Any, data: Any) -> Any:
@@ -96,22 +96,22 @@ class RoundTrips:
             return data
         value = without_root(value)
         back = without_root(back)
-        mine = parts(value, data)
-        others = parts(back, data)
+        value_parts = parts(value, data)
+        back_parts = parts(back, data)
         fields = fields_of(value)
         has_other_keys = isinstance(value, Mapping) and value.keys() != back.keys()
-        if isinstance(value, Set) or has_other_keys or not mine or mine.keys() != others.keys():
+        if isinstance(value, Set) or has_other_keys or not value_parts or value_parts.keys() != back_parts.keys():
             return self._converter.dump_own(value)
-        restored = {step: self._restored(part, others[step], data[step]) for step, part in mine.items()}
+        restored = {step: self._restored(part, back_parts[step], data[step]) for step, part in value_parts.items()}
         if not isinstance(data, dict):
             return type(data)(restored.get(position, item) for position, item in enumerate(data))
-        backs = fields_of(back) or {}
+        back_fields = fields_of(back) or {}
         for name, field in (fields or {}).items():
-            if name not in data and (name not in backs or differences(field, backs[name])):
+            if name not in data and (name not in back_fields or differences(field, back_fields[name])):
                 restored[name] = self._converter.dump_own(field)
         return data | restored
 
-    def _unsettled(self, trip: Trip, again: Callable[[Any], Trip]) -> list[Difference]:
+    def _second_trip_changes(self, trip: Trip, again: Callable[[Any], Trip]) -> list[Difference]:
         """Return what a second round trip would change."""
         try:
             return again(trip.back).found
