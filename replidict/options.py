@@ -184,18 +184,18 @@ class Options:
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
-            expected = _TYPES.get(str(field.type), (str,))
-            if float in expected:  # all of these are seconds
+            allowed_types = _TYPES.get(str(field.type), (str,))
+            if float in allowed_types:  # all of these are seconds
                 value = as_seconds(value)
                 object.__setattr__(self, field.name, value)
-            if not isinstance(value, expected) or (isinstance(value, bool) and bool not in expected):
+            if not isinstance(value, allowed_types) or (isinstance(value, bool) and bool not in allowed_types):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
             may_be_zero = field.name in MAY_BE_ZERO
-            wanted = "0 or a positive" if may_be_zero else "a positive"
+            allowed = "0 or a positive" if may_be_zero else "a positive"
             if isinstance(value, bool) or not isinstance(value, int | float):
                 continue
             if not (0 < value < 2**40 or (may_be_zero and value == 0)):
-                raise ValueError(f"Options({field.name}={brief(value)}): must be {wanted} number below 2**40")
+                raise ValueError(f"Options({field.name}={brief(value)}): must be {allowed} number below 2**40")
         if self.durability not in ("fsync", "process"):
             raise ValueError(f"Options(durability={brief(self.durability)}): must be 'fsync' or 'process'")
         if self.election_timeout < 3 * self.heartbeat:
@@ -239,10 +239,10 @@ class Options:
 
 def parse_size(text: str) -> int:
     """Read a number of bytes with an optional unit: `500MB`, `2GiB`, or `2Gi` as in Kubernetes. Raises `ValueError`."""
-    found = re.fullmatch(r"(\d{1,15})(?:\.(\d{1,15}))? ?(?:([kmgt])(i?))?b?", text.strip().lower(), re.ASCII)
-    if found is None:
+    match = re.fullmatch(r"(\d{1,15})(?:\.(\d{1,15}))? ?(?:([kmgt])(i?))?b?", text.strip().lower(), re.ASCII)
+    if match is None:
         raise ValueError(f"{text!r} is not a size: give a number of bytes, or one such as 500MB or 2GiB")
-    whole, fraction, unit, binary = found.groups("")
+    whole, fraction, unit, binary = match.groups("")
     unit_bytes: int = (1024 if binary else 1000) ** " kmgt".index(unit)
     return int(int(whole + fraction) * unit_bytes // 10 ** len(fraction))  # in integers, which don't round
 
@@ -288,11 +288,13 @@ def warn_of_missing_unit(name: str, text: str) -> None:
     number = text.strip()
     if name not in _MISTAKEN_UNITS or not re.fullmatch(r"\d*\.?\d+", number):
         return
-    other, is_likely = _MISTAKEN_UNITS[name]
+    likely_unit, is_likely = _MISTAKEN_UNITS[name]
     if float(number) > 0 and is_likely(float(number)):
-        units, own = ("bytes", "B") if "_bytes" in name else ("seconds", "s")
+        units, base_unit = ("bytes", "B") if "_bytes" in name else ("seconds", "s")
         harm = ", so all older history is deleted" if name == "archive_retain" else ""
-        message = f"{name}={number} is read as {number} {units}{harm}: write {number}{other} or {number}{own}"
+        message = (
+            f"{name}={number} is read as {number} {units}{harm}: write {number}{likely_unit} or {number}{base_unit}"
+        )
         warnings.warn(message, UserWarning, stacklevel=1)  # the caller's line may have a URL with a secret
 
 

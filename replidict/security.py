@@ -123,11 +123,11 @@ missing."""
 
 def _versions(tls: TLS) -> _Versions:
     try:
-        found = [os.stat(each) for each in (tls.cert, tls.key, tls.ca)]
+        stats = [os.stat(each) for each in (tls.cert, tls.key, tls.ca)]
     except (OSError, TypeError):
         return None
     # Include `st_ctime_ns`: chown and chmod change only this field, and may make a file readable.
-    return [(each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in found]
+    return [(each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in stats]
 
 
 @dataclass(eq=False)
@@ -159,9 +159,9 @@ class Security:
     """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
     _silent_until: float = field(default=-inf, init=False, repr=False)
     _keys: dict[tuple[bytes, str], bytes] = field(default_factory=dict, init=False, repr=False)
-    _read: _Versions = field(default=None, init=False, repr=False)
-    _seen: _Versions = field(default=None, init=False, repr=False)
-    _problem: str = field(default="", init=False, repr=False)
+    _loaded_versions: _Versions = field(default=None, init=False, repr=False)
+    _seen_versions: _Versions = field(default=None, init=False, repr=False)
+    _last_error: str = field(default="", init=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.require_encryption and self.mode == "plain":
@@ -175,14 +175,14 @@ class Security:
         previous certificates stay in use."""
         if self.tls is not None:
             versions = _versions(self.tls)  # do this first: the files may be replaced while they are being read
-            server = _context(self.tls, True)
-            client = _context(self.tls, False)
+            server = _context(self.tls, server=True)
+            client = _context(self.tls, server=False)
             if self.server is not None and self.host:  # only on reload, when there is a certificate to fall back on
                 _check_as_peer(self.tls, self.host, server, client)
             self.certificate_ends = _end_of_certificate(self.tls.cert)
             self.server = server
             self.client = client
-            self._read = versions
+            self._loaded_versions = versions
 
     def read_if_replaced(self) -> bool:
         """Call `read_certificates` if the files have changed since they were loaded. Returns whether it was called.
@@ -190,19 +190,19 @@ class Security:
         To avoid reading a partial copy, new files are loaded only once they are unchanged between two calls. If they
         are unusable, the error is raised only once. Later calls retry, because a certificate may become valid.
         """
-        found = None if self.tls is None else _versions(self.tls)
-        if found != self._seen:
-            self._seen = found
-            self._problem = ""
+        versions = None if self.tls is None else _versions(self.tls)
+        if versions != self._seen_versions:
+            self._seen_versions = versions
+            self._last_error = ""
             return False
-        if found is None or found == self._read:
+        if versions is None or versions == self._loaded_versions:
             return False
         try:
             self.read_certificates()
         except (SecurityError, OSError) as error:
-            if str(error) == self._problem:
+            if str(error) == self._last_error:
                 return False
-            self._problem = str(error)
+            self._last_error = str(error)
             raise
         return True
 
@@ -244,8 +244,8 @@ class Security:
         if self.mode != "secret":
             return b""
         secret = self.saved_secret if as_saved and self.saved_secret else self.secret
-        if (known := self._keys.get((secret, cluster_id))) is not None:
-            return known
+        if (cached_key := self._keys.get((secret, cluster_id))) is not None:
+            return cached_key
         key = _stretched(secret, cluster_id)
         if len(self._keys) < KEYS_MAX:
             self._keys[secret, cluster_id] = key
@@ -289,10 +289,10 @@ def secrets_of(secret: Secret | None) -> list[bytes]:
     """Return the secrets in the argument `secret=`, the current one first. Raises `ValueError` if it is invalid."""
     if secret is None:
         return []
-    given = secret if isinstance(secret, list | tuple) else [secret]
-    raw = [each.encode() if isinstance(each, str) else each for each in given]
-    valid = [each for each in raw if isinstance(each, bytes) and len(each) >= SECRET_MIN_BYTES]
-    if not raw or len(valid) < len(raw):
+    secrets = secret if isinstance(secret, list | tuple) else [secret]
+    encoded = [each.encode() if isinstance(each, str) else each for each in secrets]
+    valid = [each for each in encoded if isinstance(each, bytes) and len(each) >= SECRET_MIN_BYTES]
+    if not encoded or len(valid) < len(encoded):
         raise ValueError(
             f"secret= must be a str or bytes of at least {SECRET_MIN_BYTES} bytes, or a list of such secrets: make one "
             "with secrets.token_hex(32)"
@@ -333,12 +333,12 @@ def security_for(
     if tls is not None:
         return Security("tls", tls=tls, host=endpoints[0][1])
     if secret is not None:
-        saved, *others = secrets_of(secret)
-        current = _typed_secret(saved)
+        first_secret, *others = secrets_of(secret)
+        typed_secret = _typed_secret(first_secret)
         return Security(
             "secret",
-            secret=current,
-            saved_secret=b"" if saved == current else saved,
+            secret=typed_secret,
+            saved_secret=b"" if first_secret == typed_secret else first_secret,
             other_secrets=tuple(dict.fromkeys([*others, *map(_typed_secret, others)])),
         )
     exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
@@ -419,10 +419,10 @@ def named_among(members: Iterable[str], address: str) -> str:
 
     Release 0.2.0 did not normalize addresses, so its nodes only recognize the spelling that their users chose.
     """
-    listed = sorted(members)
-    if address in listed or (wanted := _host_and_port(address)) is None:
+    sorted_members = sorted(members)
+    if address in sorted_members or (endpoint := _host_and_port(address)) is None:
         return address
-    return next((member for member in listed if _host_and_port(member) == wanted), address)
+    return next((member for member in sorted_members if _host_and_port(member) == endpoint), address)
 
 
 def _host_and_port(address: str) -> tuple[str, int] | None:
@@ -465,8 +465,8 @@ def certificate_is_for(certificate: Mapping[str, Any], host: str, names: Iterabl
 
     Only subject alternative names count (RFC 6125, 6.4.4). A wildcard matches exactly one label, the leftmost.
     """
-    held = [(kind, value.strip()) for kind, value in certificate.get("subjectAltName", ())]
-    return any(_matches(kind, value, name) for name in (host, *names) for kind, value in held)
+    alt_names = [(kind, value.strip()) for kind, value in certificate.get("subjectAltName", ())]
+    return any(_matches(kind, value, name) for name in (host, *names) for kind, value in alt_names)
 
 
 def _matches(kind: str, value: str, wanted: str) -> bool:
@@ -548,19 +548,19 @@ def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLC
 
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    caller = client.wrap_bio(to_client, to_server)
-    called = server.wrap_bio(to_server, to_client, server_side=True)
+    client_end = client.wrap_bio(to_client, to_server)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
     try:
-        for end in (caller, called, caller, called):
+        for end in (client_end, server_end, client_end, server_end):  # TLS 1.3 needs two turns of each side
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
-        named = certificate_is_for(called.getpeercert() or {}, host, tls.names)
+        is_for_host = certificate_is_for(server_end.getpeercert() or {}, host, tls.names)
     except (ssl.SSLError, ValueError) as error:  # `ValueError`: a name in the certificate is not valid text
         raise SecurityError(
             f"TLS(cert={tls.cert!r}): the other nodes would refuse it: {error}. It must be valid now, for servers and "
             f"clients, and signed by ca={tls.ca!r}"
         ) from error
-    if not named:
+    if not is_for_host:
         raise SecurityError(f"TLS(cert={tls.cert!r}): it names neither {host} nor one of names={tls.names}")
 
 

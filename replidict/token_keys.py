@@ -53,13 +53,13 @@ def is_token(text: str) -> bool:
 
 def parse_token(text: object) -> Token:
     """Read a token, ignoring whitespace around it. Raises a `ValueError` that doesn't show the text."""
-    found = _FORM.fullmatch(text.strip()) if isinstance(text, str) else None
-    if found is None:
+    match = _FORM.fullmatch(text.strip()) if isinstance(text, str) else None
+    if match is None:
         raise ValueError(
             f"this is not an access token: give the whole str that create_token returned, which begins with {PREFIX}"
         )
-    secret = bytes.fromhex(found[2])
-    return Token(found[1], hmac.digest(secret, b"Client Key", "sha256"), hmac.digest(secret, b"Server Key", "sha256"))
+    secret = bytes.fromhex(match[2])
+    return Token(match[1], hmac.digest(secret, b"Client Key", "sha256"), hmac.digest(secret, b"Server Key", "sha256"))
 
 
 def is_holders_proof(proof: bytes, verifier: bytes, transcript: bytes) -> bool:

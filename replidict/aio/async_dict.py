@@ -661,11 +661,11 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         seconds = self._core.seconds(timeout)
         await self._catch_up(linearizable, None, timeout)
-        token = fence_of(fence, self._core)
+        lock_and_token = fence_of(fence, self._core)
         with Body(self._core, writeback) as body:
             yield body.transaction
             body.state.finish_body()
-        await self._driver.run(body.commit_once, seconds, token)
+        await self._driver.run(body.commit_once, seconds, lock_and_token)
 
     @overload
     async def transact(
@@ -715,12 +715,13 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         waiter = self._driver.waiter()
         if core.copy.is_loading:
             await self._driver.run(Waiter.until_loaded, core.timeout)
-        token = fence_of(fence, core)
+        lock_and_token = fence_of(fence, core)
         check_runs(function, "transact")
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
-            await self._catch_up(False, None, timeout)
+            await self._catch_up(False, None, timeout)  # waits only until the copy can be read
+            # With a partial copy, the body's reads may need the node. It can't await them, so their answers go here.
             answers = Answers() if core.copy.prefixes is not None else None
-            current = is_current(core.copy)  # whether the copy includes every write from before this call
+            is_caught_up = is_current(core.copy)  # whether the copy includes every write from before this call
             assignments = Assignments() if writeback else None
             while True:
                 with Body(core, writeback, answers, assignments=assignments) as body:
@@ -734,28 +735,30 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             await self._driver.run(body.catch_up, tries.seconds())
                         raise
-                    if body.must_catch_up(current):
+                    if body.must_catch_up(is_caught_up):
                         await self._driver.run(body.catch_up, tries.seconds())
-                        current = True
+                        is_caught_up = True
                         body.check()
                 if answers is not None and answers.missing is not None:
-                    # The body was aborted by a read that needs the node. Fetch the answer, and run the body again.
+                    # A read that needs the node has aborted the body. Fetch the answer and run the body again, which
+                    # counts as the same attempt. But if the body's earlier reads have changed, that is a conflict.
                     changed = body.self_conflicts or answers.changed_between_runs(body.state.reads)
                     if changed is None:
                         await self._driver.run(answers.fetch, core.seconds(timeout), tries.is_late())
                         continue
-                    conflicting = tuple(changed)
-                elif body.error is None:
+                    conflicting_keys = tuple(changed)
+                elif body.error is None:  # the body has succeeded
                     try:
-                        await self._driver.run(body.state.commit, tries.seconds(), token, tries.before_commit)
+                        await self._driver.run(body.state.commit, tries.seconds(), lock_and_token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
-                        conflicting = error.keys
-                else:
-                    conflicting = tuple(body.changed)
+                        conflicting_keys = error.keys
+                else:  # `Body` has suppressed an error that stale data caused
+                    conflicting_keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                answers = answers and Answers()  # the old answers may be stale
-                await waiter.run(tries.again(conflicting, body))
+                if answers is not None:
+                    answers = Answers()  # the old answers may be stale
+                await waiter.run(tries.again(conflicting_keys, body))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 
@@ -948,7 +951,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         check_takes(work, "run_as_leader", "held")
         if self._core.copy.failure is not None:
             raise_copy(self._core.copy.failure)
-        spec = lock_spec(name, ttl, False, info)
+        spec = lock_spec(name, ttl, shared=False, info=info)
         self._core.copy.check_access(Touch("lock", spec.name))
         return Leadership(self._driver, spec, work)
 
@@ -1091,13 +1094,13 @@ P = ParamSpec("P")
 def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Returned]], Callable[P, Returned]]:
     """Return a decorator that gives a function the parameters of `make`, for type checkers and `help`."""
 
-    def same(function: Callable[..., Returned]) -> Callable[P, Returned]:
+    def decorate(function: Callable[..., Returned]) -> Callable[P, Returned]:
         returned = inspect.signature(function).return_annotation
         # `inspect.signature` reads this attribute, but the type `Callable` doesn't declare it.
         function.__signature__ = inspect.signature(make).replace(return_annotation=returned)  # type: ignore[attr-defined]
         return function
 
-    return same
+    return decorate
 
 
 @_with_arguments_of(ReplicatedDict)

@@ -30,7 +30,7 @@ async def in_thread(
     the function to stop early (see `runtime.cancellation`).
     """
     outcome: Future[Returned] = Future()
-    outcome.set_running_or_notify_cancel()  # so that the thread can set it even if `over` is cancelled
+    outcome.set_running_or_notify_cancel()  # so that the thread can set it even if `loop_future` is cancelled
     cancellation = Cancellation()
 
     def run() -> None:
@@ -42,15 +42,15 @@ async def in_thread(
     # Don't use an `OwnThread` here: `function` may be `ReplicatedDict.close`, which doesn't wait for anything when an
     # `OwnThread` calls it.
     threading.Thread(target=run, name=f"{OWN_THREADS}aio", daemon=True).start()
-    over: asyncio.Future[Returned] = asyncio.wrap_future(outcome)
+    loop_future: asyncio.Future[Returned] = asyncio.wrap_future(outcome)
     if only_reads:
-        return await over
+        return await loop_future
     try:
-        await ended(over, on_cancel=cancellation.request if cancellable else None)
+        await ended(loop_future, on_cancel=cancellation.request if cancellable else None)
     except CancelledError:
-        over.exception()  # otherwise asyncio logs that the exception was never retrieved
+        loop_future.exception()  # otherwise asyncio logs that the exception was never retrieved
         raise
-    return over.result()
+    return loop_future.result()
 
 
 async def ended(
@@ -64,20 +64,20 @@ async def ended(
     """
     clock = asyncio.get_running_loop().time
     deadline = None if seconds is None else clock() + seconds
-    cancelled: CancelledError | None = None
+    cancellation: CancelledError | None = None
     while not future.done():
-        left = None if deadline is None else deadline - clock()
-        if left is not None and left <= 0:
+        seconds_left = None if deadline is None else deadline - clock()
+        if seconds_left is not None and seconds_left <= 0:
             break
         try:
-            with nullcontext() if cancelled is None else _shielded():
-                await asyncio.wait([future], timeout=left)
+            with nullcontext() if cancellation is None else _shielded():
+                await asyncio.wait([future], timeout=seconds_left)
         except CancelledError as error:
-            cancelled = error
+            cancellation = error
             if on_cancel is not None:
                 on_cancel()
-    if cancelled is not None:
-        raise cancelled
+    if cancellation is not None:
+        raise cancellation
 
 
 def must_end(task: asyncio.Task[Any], error: BaseException) -> bool:

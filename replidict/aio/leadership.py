@@ -92,11 +92,11 @@ class Leadership(Unpicklable):
             waiter = self._driver.waiter()
             try:
                 await waiter.run(waiter.until_loaded(inf))  # no timeout, as when waiting for the lock
-                held = await waiter.run(acquire(waiter, self._core, self._spec, None))
+                held = await waiter.run(acquire(waiter, self._core, self._spec, seconds=None))
             except ClosedError:
                 return
             except ReplidictError as error:
-                if copy.failure is None:
+                if copy.failure is None:  # otherwise the whole dict has stopped
                     self.error = error
                     logger.exception(
                         "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
@@ -113,7 +113,7 @@ class Leadership(Unpicklable):
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
         """Run the work once, and release the lock."""
         self._held = held
-        work = asyncio.get_running_loop().create_task(self._do(held), name=f"leader {self._spec.name}")
+        work = asyncio.get_running_loop().create_task(self._run_work(held), name=f"leader {self._spec.name}")
         self._work_task = work
         work.add_done_callback(lambda _: waiter.wake())
         try:
@@ -127,7 +127,7 @@ class Leadership(Unpicklable):
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
                 await ended(work, self._core.timeout)
             if work.done():
-                self._outcome(work, held)
+                self._outcome(work, held)  # logs the work's error, if it has raised one
             else:
                 self._core.copy.locks.abandon_work(held._request)
             raise
@@ -139,7 +139,7 @@ class Leadership(Unpicklable):
             with suppress(ReplidictError):  # if the node has stopped, the next request for the lock says so
                 await self._driver.run(release, held, self._core.timeout)
 
-    async def _do(self, held: Held) -> None:
+    async def _run_work(self, held: Held) -> None:
         try:
             result = self._work(held)
             if not isawaitable(result):

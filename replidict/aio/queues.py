@@ -124,6 +124,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
         self._is_new = after is None
         self._is_entered = False
         if isinstance(self._reader, RemoteEntryReader | _Placeholder):
+            # Once the event loop has run, the program may have appended entries: see `_start`.
             asyncio.get_running_loop().call_soon(setattr, self, "_is_new", False)
 
     @override
@@ -206,7 +207,7 @@ class Job(BaseJob[V]):
 
     def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        steps = partial(self._give_back, delay=delay, count=count, error=self._handled())
+        steps = partial(self._give_back, delay=delay, count=count, error=self._current_error())
         self._unawaited = steps
         return self._give_back_or_fail(steps)
 
@@ -235,7 +236,7 @@ class Job(BaseJob[V]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
-            await self._driver.run(self._report, error)
+            await self._driver.run(self._give_back_after_error, error)
         elif self._leave(None):
             try:
                 await (self.done() if self._unawaited is None else self._give_back_or_fail(self._unawaited))

@@ -24,7 +24,7 @@ class Schedule(BaseSchedule):
     """
 
     _task: asyncio.Task[None]
-    _making: asyncio.Task[bytes | None] | None = None
+    _value_task: asyncio.Task[bytes | None] | None = None
 
     async def _open(self, driver: Driver) -> Self:
         await driver.run(self._open_loop)
@@ -35,7 +35,7 @@ class Schedule(BaseSchedule):
         """Stop following the schedule in this process. If the value's function is running, it is cancelled. See
         `replidict.Schedule.close`."""
         self._loop.stopping = True
-        if asyncio.current_task() is not self._making:
+        if asyncio.current_task() is not self._value_task:
             self._task.cancel()
             await ended(self._task, self._timeout)
 
@@ -50,9 +50,9 @@ class Schedule(BaseSchedule):
         try:
             while (due := await driver.run(loop.until_due)) is not None:
                 # The value's function may cancel its own task. That must not end the schedule.
-                self._making = asyncio.create_task(self._value_for(due), name=self._task.get_name())
+                self._value_task = asyncio.create_task(self._value_for(due), name=self._task.get_name())
                 try:
-                    data = await self._making
+                    data = await self._value_task
                 except asyncio.CancelledError as error:
                     if must_end(self._task, error):
                         raise
@@ -66,7 +66,7 @@ class Schedule(BaseSchedule):
     async def _value_for(self, due: datetime) -> bytes | None:
         """Return the encoded value of a job, or None if its function has failed."""
         try:
-            value = self._make(due)
+            value = self._make_value(due)
             return self._encode(await value if isawaitable(value) else value)
         except (asyncio.CancelledError, GeneratorExit):
             raise

@@ -44,13 +44,13 @@ class WaitingIterator(BaseIterator[Given]):
 
     async def __anext__(self) -> Given:
         try:
-            found = await self._next(None)
+            item = await self._next(None)
         except ClosedError:
             if self._reader.cursor.closed and not self._reader.cursor.inherited:
                 raise StopAsyncIteration from None
             raise
-        assert found is not None, "without a timeout, `_next` waits until there is something to read"
-        return found
+        assert item is not None, "without a timeout, `_next` waits until there is something to read"
+        return item
 
     async def __aenter__(self) -> Self:
         try:

@@ -143,7 +143,7 @@ class Worker(BaseWorker):
         try:
             async with job:
                 with self._handling(slot, job):
-                    self._handled(slot, await self._call(slot, parent, job), "await it in the handler")
+                    self._after_handler(slot, await self._call(slot, parent, job), "await it in the handler")
         except BaseException as error:
             if must_end(parent, error) or not self._only_ends_attempt(error):
                 raise

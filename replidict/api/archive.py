@@ -159,18 +159,18 @@ class Archive:
             DecodingError: One of the values can't be decoded.
         """
         hash(key)  # raises `TypeError`, as a dict would
-        where = key if type(key) is str else canonical_key_of(key)
+        canonical = key if type(key) is str else canonical_key_of(key)
 
         def read(source: Contents) -> tuple[KeyHistory, list[StoredVersion]]:
             versions: list[StoredVersion] = []
-            history = KeyHistory({where}.__contains__, versions.append, self._codec)
+            history = KeyHistory({canonical}.__contains__, versions.append, self._codec)
             history.read(source, progress)
             return history, versions
 
-        found, versions = reading(self._location, read)
-        for gap in found.gaps:
+        key_history, versions = reading(self._location, read)
+        for gap in key_history.gaps:
             warn_caller(f"the history of {brief(key)} may be incomplete. {gap}")
-        decode = labelled(self._codec, found.is_fully_labelled).decode
+        decode = labelled(self._codec, key_history.is_fully_labelled).decode
         return [
             Version(
                 revision,
@@ -194,7 +194,7 @@ def is_foreign(core: DictCore[Any, Any], past: Past, revision: int) -> bool:
     if owner.may_be(Owner(identity, core.copy.status().cluster_id)):
         return False
     restored_at = revision / NUMBERS_PER_SECOND
-    has_ended_before = past.revision < revision and past._state.source.written <= restored_at + 2
+    has_ended_before = past.revision < revision and past._state.source.written <= restored_at + 2  # seconds of slack
     is_predecessor = has_ended_before and owner.may_be(Owner(identity))
     return not is_predecessor
 

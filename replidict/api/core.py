@@ -223,10 +223,10 @@ class DictCore(Generic[K, V]):
         self, waiter: Waiter, keys: Iterable[K], linearizable: bool, timeout: Seconds | None
     ) -> Steps[dict[K, V]]:
         """Read several keys at one revision, with the arguments of `get_many`."""
-        listed = keys_of(keys, "get")
+        key_list = keys_of(keys, "get")
         seconds = self.seconds(timeout)
         needs_barrier = not self._is_fresh(linearizable, None)
-        items = yield from self.keyspace.finding_many(waiter, listed, seconds, needs_barrier)
+        items = yield from self.keyspace.finding_many(waiter, key_list, seconds, needs_barrier)
         return {key: self.codec.decode(key, item.value) for key, item in items.items()}
 
     def without_waiting(self) -> DictCore[K, V]:

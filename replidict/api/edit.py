@@ -40,7 +40,7 @@ class Edit:
         if is_in_body(core.copy) or is_in_edit(core.copy, task):
             raise ReplidictError(
                 f"edit({brief(key)}) can't be used inside another edit or a transaction. To change several values "
-                "together, change them through t in one transact(function, writeback=True)"
+                "together, call transact(function, writeback=True), and read and change them all in that function"
             )
         self._core = core
         self._key = key
@@ -71,10 +71,10 @@ class Edit:
         encoded = core.keyspace.encode(key)
         data = None if default is ABSENT else core.codec.encode(default, key)
         core.keyspace.check_access(key_touch(encoded, writes=True))
-        spec = lock_spec(lock_of(core.keyspace.full_key(key)), LOCK_TTL, False, "edit")
+        spec = lock_spec(lock_of(core.keyspace.full_key(key)), LOCK_TTL, shared=False, info="edit")
         self._held = yield from acquire(waiter, core, spec, self._seconds)
         if self._held is None:
-            raise (yield from not_obtained(waiter, spec.name, self._seconds, "edit"))
+            raise (yield from not_obtained(waiter, spec.name, self._seconds, method="edit"))
         self._revision = None
         item = yield from core.operations.find(waiter, encoded, self._seconds)
         if item is not None:

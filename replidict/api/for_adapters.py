@@ -120,17 +120,17 @@ class Lookup:
         """`to_clear` for a coroutine."""
         return await self.d.aio._driver.run(self._clearing, prefix, own)
 
-    def _clearing(self, waiter: Waiter, prefix: str, own: str | None) -> Steps[list[str]]:
+    def _clearing(self, waiter: Waiter, prefix: str, required_prefix: str | None) -> Steps[list[str]]:
         core = self.d._core
         yield from waiter.until_readable(core.seconds(self.timeout))
         access = core.copy.access
-        full = core.keyspace.full_prefix
-        if own is not None:
-            core.copy.check_access(Touch("prefix", full(own)))
-        if access is not None and not access.visible(full(prefix)):
+        with_prefix = core.keyspace.full_prefix
+        if required_prefix is not None:
+            core.copy.check_access(Touch("prefix", with_prefix(required_prefix)))
+        if access is not None and not access.visible(with_prefix(prefix)):
             return []
-        found = yield from self._listing(waiter, prefix)
-        return [key for key in found if access is None or access.allows(Touch("key", full(key)))]
+        keys = yield from self._listing(waiter, prefix)
+        return [key for key in keys if access is None or access.allows(Touch("key", with_prefix(key)))]
 
     def _finding(self, waiter: Waiter, keys: Sequence[str]) -> Steps[Found]:
         core = self.d._core
@@ -141,7 +141,7 @@ class Lookup:
             return (yield from self._asking(waiter, map(Find, _in_batches(encoded))))
         yield from self._catching_up(waiter)
         located = [_locate(core, key) for key in keys]
-        return _found(core, [each for each in located if each is not None])
+        return _lookup_result(core, [each for each in located if each is not None])
 
     def _listing(self, waiter: Waiter, prefix: str) -> Steps[Found]:
         core = self.d._core
@@ -150,8 +150,9 @@ class Lookup:
         if not core.keyspace.lists(full_prefix):
             return (yield from self._asking(waiter, [Pairs(pack_text(full_prefix), values=False)]))
         yield from self._catching_up(waiter)
-        pairs = core.keyspace.pairs_with_deadlines(prefix, None, None, False)
-        return _found(core, [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs])
+        pairs = core.keyspace.pairs_with_deadlines(prefix, after=None, limit=None, reverse=False)
+        located = [(key, item, deadline, core.copy.wall_deadline_of(item)) for key, item, deadline in pairs]
+        return _lookup_result(core, located)
 
     def _catching_up(self, waiter: Waiter) -> Steps[None]:
         if (wait := self.d._core.wait_before_read(self.linearizable, None, self.timeout)) is not None:
@@ -163,7 +164,7 @@ class Lookup:
         for query in queries:
             answer = yield from asking(waiter, query, core.seconds(self.timeout), self.linearizable)
             located += [(core.keyspace.decode(row.key), row, row.deadline, row.wall_ms) for row in answer.rows]
-        return _found(core, located)
+        return _lookup_result(core, located)
 
 
 def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
@@ -172,10 +173,10 @@ def _locate(core: DictCore[str, Any], key: str) -> _Located | None:
     item, _ = core.keyspace.with_deadline(key)
     while item is not None:
         wall_ms = core.copy.wall_deadline_of(item)
-        again, deadline = core.keyspace.with_deadline(key)
-        if again is item:
+        latest_item, deadline = core.keyspace.with_deadline(key)
+        if latest_item is item:
             return key, item, deadline, wall_ms
-        item = again
+        item = latest_item
     return None
 
 
@@ -191,7 +192,7 @@ def _in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
             size = 0
 
 
-def _found(core: DictCore[str, Any], located: list[_Located]) -> Found:
+def _lookup_result(core: DictCore[str, Any], located: list[_Located]) -> Found:
     """Return the result of a lookup, in the dict's insertion order."""
     return {
         key: Stored(
@@ -325,8 +326,8 @@ def warn_of_quota_size(d: ReplicatedDict[Any, Any], prefix: str) -> None:
 def fullest_quotas(d: ReplicatedDict[Any, Any], seconds: float) -> list[Quota]:
     """Return the quotas with a plain read, which needs no leader. The fullest come first. One that evicts is meant to
     be full, so it counts as half as full."""
-    found = d._core.run(quotas.listed, seconds, d._core.keyspace.prefix, False)
-    return sorted(found, key=lambda quota: quota.used_bytes / quota.max_bytes / (1 + quota.evict), reverse=True)
+    all_quotas = d._core.run(quotas.listed, seconds, d._core.keyspace.prefix, False)
+    return sorted(all_quotas, key=lambda quota: quota.used_bytes / quota.max_bytes / (1 + quota.evict), reverse=True)
 
 
 def may_write(d: ReplicatedDict[Any, Any], prefix: str) -> bool:
@@ -344,10 +345,10 @@ def has_failed(d: ReplicatedDict[Any, Any]) -> bool:
 def with_timeout(d: ReplicatedDict[str, Any], timeout: float) -> ReplicatedDict[str, Any]:
     """Return a view of a dict that has another default timeout."""
     keyspace = d._core.keyspace
-    asks = keyspace.asking_with(
+    keyspace_with_timeout = keyspace.asking_with(
         lambda query, seconds=None: keyspace.ask(query, timeout if seconds is None else seconds)
     )
-    core = d._core.view(asks, d._core.codec)
+    core = d._core.view(keyspace_with_timeout, d._core.codec)
     core.timeout = timeout
     view: ReplicatedDict[str, Any] = ReplicatedDict.__new__(ReplicatedDict)
     view._use(core)
@@ -441,9 +442,8 @@ class NewValues:
         self, d: ReplicatedDict[str, Any], key: str, wake: Callable[[], object], is_prefix: bool = False
     ) -> None:
         d._core.await_loaded()
-        self._reader = ChangeReader(
-            d._core, ANY if is_prefix else key, key if is_prefix else None, None, False, False, wake
-        )
+        key, prefix = (ANY, key) if is_prefix else (key, None)
+        self._reader = ChangeReader(d._core, key, prefix, after=None, snapshot=False, resync=False, wake=wake)
         self._events: deque[Event[str, Any]] = deque()
 
     def take(self) -> Event[str, Any] | None:

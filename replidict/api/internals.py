@@ -35,12 +35,12 @@ def core_of(d: ReplicatedDict[K, V]) -> DictCore[K, V]:
 def dict_of(d: object) -> ReplicatedDict[Any, Any]:
     """Return `d` if it is a `ReplicatedDict`, or the underlying `ReplicatedDict` if it is an `AsyncDict`. Raises
     `TypeError` for anything else."""
-    found = getattr(d, "sync", d)
-    if not isinstance(found, ReplicatedDict):
+    sync_dict = getattr(d, "sync", d)
+    if not isinstance(sync_dict, ReplicatedDict):
         raise TypeError(
             f"{brief(d)} is not a replidict dict: give a ReplicatedDict, or the result of replidict.aio.open()"
         )
-    return found
+    return sync_dict
 
 
 def without_type(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
@@ -84,12 +84,12 @@ def runs_node(d: ReplicatedDict[Any, Any]) -> bool:
 
 def disk_bytes_of(d: ReplicatedDict[Any, Any]) -> int:
     """Return the total size of the files in the node's directory, in bytes."""
-    found = 0
+    total = 0
     for folder, _, names in os.walk(core_of(d).runner.path):
         for name in names:
             with suppress(OSError):  # the file has just been removed
-                found += os.stat(os.path.join(folder, name)).st_size
-    return found
+                total += os.stat(os.path.join(folder, name)).st_size
+    return total
 
 
 def read_certificates(d: ReplicatedDict[Any, Any]) -> bool:
@@ -156,7 +156,7 @@ def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds
 def schedules_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int, seconds: float) -> list[dict[str, str | None]]:
     """Describe the first schedules of a queue, sorted by name."""
     core = core_of(d)
-    under = records_of(core.keyspace.full_prefix(prefix))
-    rows = core.keyspace.ask(Pairs(pack_text(under), limit=limit), seconds).rows
-    found = {core.keyspace.whole.decode(row.key): decode_record(row.value, core.codec.codec) for row in rows}
-    return [described(key.removeprefix(under), found[key]) for key in sorted(found) if found[key] is not None]
+    folder = records_of(core.keyspace.full_prefix(prefix))
+    rows = core.keyspace.ask(Pairs(pack_text(folder), limit=limit), seconds).rows
+    records = {core.keyspace.whole.decode(row.key): decode_record(row.value, core.codec.codec) for row in rows}
+    return [described(key.removeprefix(folder), records[key]) for key in sorted(records) if records[key] is not None]

@@ -38,13 +38,13 @@ class WorkResult(Enum):
     LOST = "the lock was lost, so the candidate waits for it again"
 
 
-def next_pause(last: float, led: float) -> float:
-    """Return the backoff after a leader's work function fails, in seconds. `last` is the previous backoff, or 0 if
-    there was none. `led` is how long the function ran before it failed.
+def next_pause(last_pause: float, ran_for: float) -> float:
+    """Return the backoff after a leader's work function fails, in seconds. `last_pause` is the previous backoff, or 0
+    if there was none. `ran_for` is how long the function ran before it failed.
 
     If it ran for longer than `LONGEST_PAUSE`, the backoff is reset to `SHORTEST_PAUSE`.
     """
-    return SHORTEST_PAUSE if led > LONGEST_PAUSE else min(max(2 * last, SHORTEST_PAUSE), LONGEST_PAUSE)
+    return SHORTEST_PAUSE if ran_for > LONGEST_PAUSE else min(max(2 * last_pause, SHORTEST_PAUSE), LONGEST_PAUSE)
 
 
 def failure_of(error: BaseException) -> Exception:
@@ -146,17 +146,17 @@ class Leadership(Unpicklable):
         pause = 0.0
         while not self._stopping.is_set:
             try:
-                held = self._waiter.run(acquire(self._waiter, self._core, self._spec, None))
+                held = self._waiter.run(acquire(self._waiter, self._core, self._spec, seconds=None))
             except ClosedError:
                 return
             except ReplidictError as error:
-                if self._copy.failure is None:
+                if self._copy.failure is None:  # otherwise the whole dict has stopped
                     self.error = error
                     logger.exception(
                         "run_as_leader(%r) has stopped, because the lock can't be requested", self._spec.name
                     )
                 return
-            if held is None:
+            if held is None:  # `stop` has ended the wait
                 return
             began = self._copy.clock()
             result = self._lead(held)

@@ -131,17 +131,17 @@ def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease
     if copy.failure is not None:
         raise_copy(copy.failure)
     answer = Pending(waiter)
-    held, write = copy.leases.ask(ttl, answer.finish)
+    lease, write = copy.leases.ask(ttl, answer.finish)
     try:
         if not (yield from answer.wait(seconds)):
             if cause := local_cause(copy, seconds):
                 raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {cause}")
             raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s. Check {copy.needed}")
-        result_of(write)
+        result_of(write)  # raises an error if the request has failed
     except BaseException:
-        copy.leases.revoke(held, "nobody waited for it")
+        copy.leases.revoke(lease, "nobody waited for it")
         raise
-    return held
+    return lease
 
 
 def modifiers_of(
@@ -159,7 +159,7 @@ def modifiers_of(
         return PLAIN
     if lease is not None:
         if not isinstance(lease, BaseLease):
-            missing = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
-            raise ValueError(f"lease={brief(lease)}: must be the result of lease(){missing}")
+            hint = ", awaited or entered by `async with`" if hasattr(lease, "__await__") else ""
+            raise ValueError(f"lease={brief(lease)}: must be the result of lease(){hint}")
         lease._leases.revoke_if_lost(lease._held)
     return Modifiers(None if ttl is None else milliseconds(ttl_of(ttl)), None if lease is None else lease.id, fence)

@@ -64,10 +64,10 @@ class BaseListener(Unpicklable):
         for event in self._differences(change) if change.kind == "snapshot" else change.events:
             if self._is_over:
                 return
-            last = self._known.pop(event.key, None)
+            last_event = self._known.pop(event.key, None)
             if event.kind == "set":
                 self._known[event.key] = event._replace(previous=None)
-            yield event._replace(previous=None if last is None else last.value)
+            yield event._replace(previous=None if last_event is None else last_event.value)
 
     def _differences(self, snapshot: Change[Any, Any]) -> list[Event[Any, Any]]:
         """Return an event for each key that differs between a snapshot and what was last reported."""

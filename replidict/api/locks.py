@@ -129,9 +129,9 @@ class HeldPermits:
     def last(self, owner: int) -> Held | None:
         """Return the permit that `owner` acquired most recently. If `owner` has none, fall back to the most recent
         permit of any owner. Returns None if there are no permits."""
-        found = list(self._by_token.values())
-        newest = found[-1][1] if found else None
-        return next((held for who, held in reversed(found) if who == owner), newest)
+        permits = list(self._by_token.values())
+        newest = permits[-1][1] if permits else None
+        return next((held for acquirer, held in reversed(permits) if acquirer == owner), newest)
 
     def take(self, owner: int, n: int = 1) -> list[Held]:
         """Remove and return `n` permits, choosing each one as `last` does. If there are fewer than `n`, remove none and
@@ -181,15 +181,16 @@ def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | 
         return None
     if not isinstance(fence, Held):
         raise ValueError(f"fence={brief(fence)}: must be a lock that is held: `with d.lock(...) as held`")
-    if (copy := fence._copy) is not core.copy:
+    if (lock_copy := fence._copy) is not core.copy:
         if not core.copy.status().cluster_id:  # a connected process that has not reached its cluster yet
             core.await_loaded()
-        theirs = copy.status()
-        ours = core.copy.status()
-        # All dicts without a network have the same cluster id.
-        if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
+        lock_status = lock_copy.status()
+        dict_status = core.copy.status()
+        # All dicts without a network have the same cluster id, so only their node ids tell them apart.
+        is_other_local_dict = dict_status.address is None and lock_status.node_id != dict_status.node_id
+        if lock_status.cluster_id != dict_status.cluster_id or is_other_local_dict:
             raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")
-    copy.leases.revoke_if_lost(fence._request.lease)
+    lock_copy.leases.revoke_if_lost(fence._request.lease)
     return fence.name, fence.token
 
 
@@ -225,6 +226,7 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     except OutcomeUnknown:
         # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return
+    # Another write of this process may have released the lock first, for instance one from a signal handler.
     if was_held is not True and not any(each.result is True for each in request.releases):
         loss = waiter.copy.leases.recent_loss()
         raise LockLost(f"the lock {held.name!r} was lost: the cluster had already released it{loss}")
@@ -245,14 +247,15 @@ def acquire(
     seconds: float | None,
     wait: bool = True,
     warn: bool = False,
-    asked: LockRequest | None = None,
+    queued_request: LockRequest | None = None,
 ) -> Steps[Held | None]:
     """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit).
 
     - `core` is kept open while the lock is held.
     - If `wait` is False, the request is refused unless it can be granted at once.
     - With `warn`, a request that the cluster doesn't answer is logged. To the caller, it looks like a refusal.
-    - `asked` is a request that the caller has already queued, with `later=True`. It is used instead of a new one.
+    - `queued_request` is a request that the caller has already queued with `later=True`, so it may not be sent yet. It
+      is used instead of a new one.
 
     Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
     error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
@@ -264,18 +267,18 @@ def acquire(
         yield from waiter.until_loaded(copy.timeout)
     deadline = None if seconds is None else copy.clock() + seconds
     while True:
-        request = asked or copy.locks.request(spec, waiter.wake)
+        request = queued_request or copy.locks.request(spec, waiter.wake)
         if core is None:
             request.internal = True
         try:
-            if asked is None:
+            if queued_request is None:
                 copy.locks.ask(request, spec, wait)
-            elif not asked.asked.sent:
+            elif not request.asked.sent:  # `asked` is the write that carries the request
                 copy.proposals.flush()
-            asked = None
+            queued_request = None  # a retry needs a new request
             while (state := request.state) is ASKED or state is WAITING:
-                left = None if deadline is None else max(deadline - copy.clock(), 0.0)
-                is_woken = yield left
+                seconds_left = None if deadline is None else max(deadline - copy.clock(), 0.0)
+                is_woken = yield seconds_left
                 if not is_woken:
                     break
             if state is HELD:
@@ -319,12 +322,12 @@ def check_flag(value: object, name: str) -> None:
         raise TypeError(f"{name}={brief(value)}: must be True or False; the number of seconds to wait is timeout=")
 
 
-def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:
+def waiting_for(blocking: object, timeout: Seconds | None, answer_timeout: float) -> tuple[bool, float | None]:
     """Return whether to wait if the lock is not free, and the timeout in seconds (None: no limit).
 
     `blocking` and `timeout` have the same meaning and raise the same errors as in `threading.Lock.acquire`, but
-    `timeout` may also be None, which means no limit. A non-blocking call still waits up to `answer` seconds for the
-    cluster's answer.
+    `timeout` may also be None, which means no limit. A non-blocking call still waits up to `answer_timeout` seconds for
+    the cluster's answer.
     """
     check_flag(blocking, "blocking")
     if isinstance(timeout, timedelta):
@@ -333,7 +336,7 @@ def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tup
     if not blocking and timeout != -1:
         raise ValueError("can't specify a timeout for a non-blocking call")
     if not blocking or timeout == 0:
-        return False, answer
+        return False, answer_timeout
     if timeout == -1:
         return True, None
     if not timeout >= 0:
@@ -356,9 +359,9 @@ def not_obtained(waiter: Waiter, name: str, seconds: float, method: str = "acqui
     for ticket in tickets:
         note = " (this process)" if ticket.holder == copy.locks.holder else ""
         holder_texts.append(f"{ticket.holder}{note} {ticket.info}".strip())
-    held = "; ".join(holder_texts)
-    if held:
-        why = f"it is held by {held}. Try again, or wait longer with {method}(timeout=...)"
+    held_by = "; ".join(holder_texts)
+    if held_by:
+        why = f"it is held by {held_by}. Try again, or wait longer with {method}(timeout=...)"
     else:
         why = why_unanswered(copy, seconds)
     return LockTimeout(f"the lock {name!r} was not obtained within {rounded(seconds)} s: {why}")
@@ -424,14 +427,14 @@ class BaseLock(Unpicklable):
         permits = self._permits.take(self._owner(), n)
         if not permits:
             raise not_held(self.name, self._permits, n)
-        lost = None
+        lost_error = None
         for held in permits:
             try:
                 yield from release(waiter, held, self._core.timeout)
             except LockLost as error:
-                lost = error
-        if lost is not None:
-            raise lost
+                lost_error = error
+        if lost_error is not None:
+            raise lost_error
 
 
 class BlockingLock(BaseLock):

@@ -134,11 +134,11 @@ class BaseJob(Unpicklable, Generic[V]):
         self._before_done = before_done
         self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
-        self._not_committed = NOT_COMMITTED
+        self._commit_error = NOT_COMMITTED
         """The job's error if that transaction has failed."""
-        self._unrelated = sys.exception()
+        self._unrelated_error = sys.exception()
         """The exception that the program was already handling when it took the job."""
-        self._unexplained = False
+        self._lacks_error = False
         """Whether `give_back` was called without an error to record. If the `with` block raises one later, that is
         recorded."""
         try:
@@ -185,7 +185,7 @@ class BaseJob(Unpicklable, Generic[V]):
         return self._held.lost
 
     @property
-    def _open(self) -> bool:
+    def _has_job(self) -> bool:
         """Whether this process still has the job, as far as it knows."""
         if self._request.attempt is not RUNNING or self._request.over:
             return False
@@ -205,13 +205,13 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _note_outcome(self) -> None:
         """Called when the transaction that was passed to `done` ends. If it failed, remember why."""
-        if (error := self._handled()) is not None:
-            self._not_committed = f"{NOT_COMMITTED}: {error_text(error, self._unrelated)}"
+        if (error := self._current_error()) is not None:
+            self._commit_error = f"{NOT_COMMITTED}: {error_text(error, self._unrelated_error)}"
 
-    def _handled(self) -> BaseException | None:
+    def _current_error(self) -> BaseException | None:
         """Return the exception that the caller is handling, if it was raised after the job was taken."""
         error = sys.exception()
-        return None if error is self._unrelated else error
+        return None if error is self._unrelated_error else error
 
     @property
     def _is_last_attempt(self) -> bool:
@@ -220,7 +220,7 @@ class BaseJob(Unpicklable, Generic[V]):
     def _note_failure(self, reason: str | BaseException) -> None:
         """Record why this attempt failed, and the delay from `backoff`. Both are sent when the job is given back."""
         spec = self._request.spec
-        text = error_text(reason, self._unrelated)
+        text = error_text(reason, self._unrelated_error)
         self._request.plan(Ending(GIVEN_BACK, text))
         if spec.backoff is None or self._is_last_attempt:
             return
@@ -233,7 +233,7 @@ class BaseJob(Unpicklable, Generic[V]):
                 raise
             logger.exception("backoff= has failed for job %d of %r, so the default is used", self.number, spec.name)
 
-    def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
+    def _give_back_after_error(self, waiter: Waiter, error: BaseException) -> Steps[None]:
         """Give the job back after its `with` block has raised an error.
 
         This waits for the cluster, so that the caller's next read shows the job's new state. It doesn't wait if the
@@ -241,20 +241,20 @@ class BaseJob(Unpicklable, Generic[V]):
         """
         try:
             has_timed_out = isinstance(error, NotCommitted | OutcomeUnknown) and not isinstance(error, DictFull)
-            if self._open and isinstance(error, Exception) and not has_timed_out:
+            if self._has_job and isinstance(error, Exception) and not has_timed_out:
                 self._note_failure(error)
                 self._request.note_ended(GIVEN_BACK)
                 with suppress(ReplidictError):  # the block's own error is the one to raise
                     yield from release(waiter, self._held, self._core.timeout)
-            elif self._unexplained and isinstance(error, Exception):
-                yield from self._explain(waiter, error, wait=not has_timed_out)
+            elif self._lacks_error and isinstance(error, Exception):
+                yield from self._record_late_error(waiter, error, wait=not has_timed_out)
         finally:
             self._leave(error)
 
-    def _explain(self, waiter: Waiter, error: Exception, wait: bool) -> Steps[None]:
+    def _record_late_error(self, waiter: Waiter, error: Exception, wait: bool) -> Steps[None]:
         """Record an error that the `with` block has raised after `give_back`."""
         copy = self._core.copy
-        text = error_text(error, self._unrelated)
+        text = error_text(error, self._unrelated_error)
         applied = Pending(waiter)
         operation = cmd.SetJobError(self._request.name, self.number, self.attempts, text)
         copy.leases.submit_until_applied(operation, applied.finish)
@@ -266,24 +266,24 @@ class BaseJob(Unpicklable, Generic[V]):
         """Called at the end of the `with` block. If the block has raised an `error`, the job is given back. Returns
         whether the caller must now remove the job.
 
-        If `done(t)` was called, the caller must not remove the job. The transaction `t` decides the outcome:
+        If `done(t)` was called, the caller must not remove the job. That transaction decides the outcome:
 
-        - If `t` has committed, it has already removed the job.
-        - If `t` has failed, this method gives the job back.
-        - If `t` is still open, this method is called again when `t` has committed or failed.
+        - If it has committed, it has already removed the job.
+        - If it has failed, this method gives the job back.
+        - If it is still open, this method is called again when it has committed or failed.
         """
-        t = self._transaction
+        transaction = self._transaction
         # After a call of `give_back` or `fail`, don't remove the job, whatever that call's outcome.
-        failed = error is not None or (t is None and self._request.sent in (GIVEN_BACK, FAILED))
-        if t is not None and not t.over and not failed:
-            t.afterwards.insert(0, lambda: self._leave(None))  # runs last
-        elif failed or (t is not None and self._open):
-            if self._open:
+        failed = error is not None or (transaction is None and self._request.sent in (GIVEN_BACK, FAILED))
+        if transaction is not None and not transaction.over and not failed:
+            transaction.afterwards.insert(0, lambda: self._leave(None))  # runs last
+        elif failed or (transaction is not None and self._has_job):
+            if self._has_job:
                 self._request.note_ended(GIVEN_BACK)
-                if error is not None or t is not None:
-                    self._note_failure(self._not_committed if error is None else error)
+                if error is not None or transaction is not None:
+                    self._note_failure(self._commit_error if error is None else error)
             withdraw(self._held)
-        return not failed and self._request.attempt is RUNNING and t is None
+        return not failed and self._request.attempt is RUNNING and transaction is None
 
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
@@ -308,18 +308,18 @@ class BaseJob(Unpicklable, Generic[V]):
     def _give_back(self, waiter: Waiter, delay: Seconds, count: bool, error: BaseException | None) -> Steps[None]:
         """`error` is the exception that the caller of `give_back` is handling."""
         delay_ms = delay_ms_of(delay)
-        was_open = self._open
-        text = NO_REASON if count and self._is_last_attempt else None
+        had_job = self._has_job
+        error_message = NO_REASON if count and self._is_last_attempt else None
         if error is not None and (count or isinstance(error, Exception)):  # a shutdown is not the job's error
-            text = error_text(error, self._unrelated)
-        yield from self._end(waiter, Ending(GIVEN_BACK, text, delay_ms, bool(count)))
-        if was_open:
-            self._unexplained = bool(count) and error is None
+            error_message = error_text(error, self._unrelated_error)
+        yield from self._end(waiter, Ending(GIVEN_BACK, error_message, delay_ms, bool(count)))
+        if had_job:
+            self._lacks_error = bool(count) and error is None
 
     def _fail(self, waiter: Waiter, reason: str | BaseException) -> Steps[None]:
         if not isinstance(reason, str | BaseException):
             raise TypeError(f"reason={brief(reason)}: must be a str or an exception")
-        return self._end(waiter, Ending(FAILED, error_text(reason, self._unrelated), 0))
+        return self._end(waiter, Ending(FAILED, error_text(reason, self._unrelated_error), 0))
 
     def _end(self, waiter: Waiter, ending: Ending, seconds: float | None = None) -> Steps[None]:
         """End the job, unless that has already been done.
@@ -328,50 +328,50 @@ class BaseJob(Unpicklable, Generic[V]):
         """
         copy = self._core.copy
         request = self._request
-        how = ending.state
-        if request.attempt is not RUNNING or not (self._open or self.lost.is_set()):
-            self._check_ended(how)
+        final_state = ending.state
+        if request.attempt is not RUNNING or not (self._has_job or self.lost.is_set()):
+            self._check_ended(final_state)
             return
         self._check()
-        sent = request.sent  # how an earlier call tried to end the job, if one did
+        earlier_ending = request.sent  # how an earlier call tried to end the job, if one did
         operation = request.ending(ending)
-        request.note_sent(how)
+        request.note_sent(final_state)
         try:
             size = 64 if ending.error is None else ERROR_MAX
             result = yield from waiter.write(Prepared(operation, size), seconds or self._core.timeout)
         except LeaseLost:
             result = None
         except NotCommitted:
-            request.note_not_committed(sent)
+            request.note_not_committed(earlier_ending)
             raise
         if isinstance(result, bool):  # the write was applied, so this worker still had the job
-            request.note_ended(how)
-        elif sent and copy.is_lease_open(request.lease.id) and not self._taken_away:
-            request.note_ended(sent)  # an earlier command with an unknown outcome was applied after all
+            request.note_ended(final_state)
+        elif earlier_ending and copy.is_lease_open(request.lease.id) and not self._taken_away:
+            request.note_ended(earlier_ending)  # an earlier command with an unknown outcome was applied after all
         else:
             request.note_ended(LOST)
         copy.locks.forget(request)
-        self._check_ended(how)
+        self._check_ended(final_state)
 
     @property
     def _taken_away(self) -> str | None:
         """Why the cluster has taken the job from this worker although its lease was open, or None if it has not."""
         return self._core.copy.why_taken_away(self._request.number)
 
-    def _check_ended(self, how: Attempt) -> None:
+    def _check_ended(self, expected_state: Attempt) -> None:
         """Raise `LeaseLost` unless the attempt has ended in the way that the caller asked for."""
         state = self._request.attempt
         if state in (RUNNING, LOST) and (why := self._taken_away):
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {why}") from None
-        ended = (self._request.sent or LOST) if state is RUNNING else state
-        if ended != how:
-            loss = self._core.copy.leases.recent_loss() if ended == LOST else ""
-            was = ENDING_WORDS[ended]
-            wanted = ENDING_WORDS[how]
-            raise LeaseLost(f"job {self.number} was {was} before, and can't be {wanted} now{loss}") from None
+        actual_state = (self._request.sent or LOST) if state is RUNNING else state
+        if actual_state != expected_state:
+            loss = self._core.copy.leases.recent_loss() if actual_state == LOST else ""
+            actual = ENDING_WORDS[actual_state]
+            expected = ENDING_WORDS[expected_state]
+            raise LeaseLost(f"job {self.number} was {actual} before, and can't be {expected} now{loss}") from None
 
     def __repr__(self) -> str:
-        state = ", lost" if self.lost.is_set() else "" if self._open else ", over"
+        state = ", lost" if self.lost.is_set() else "" if self._has_job else ", over"
         return f"<{type(self).__name__} {self.number} of {self._held.name!r}, attempt {self.attempts}{state}>"
 
 
@@ -449,7 +449,7 @@ class Job(BaseJob[V]):
             ValueError: `delay` is not a number of seconds.
             LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
         """
-        self._core.run(self._give_back, delay, count, self._handled())
+        self._core.run(self._give_back, delay, count, self._current_error())
 
     def fail(self, reason: str | BaseException) -> None:
         """Mark the job as failed, without further attempts. It stays in the queue until it is retried or cancelled.
@@ -476,7 +476,7 @@ class Job(BaseJob[V]):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
-            self._core.run(self._report, error)
+            self._core.run(self._give_back_after_error, error)
         elif self._leave(None):
             try:
                 self.done()
@@ -506,9 +506,9 @@ class BaseQueue(Unpicklable, Generic[V]):
         core = d._core
         self._core = core
         self._prefix = core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
-        attempts = "a positive number of attempts, or None for no limit"
-        if max_attempts is not None and not number_of(max_attempts, "max_attempts", attempts):
-            raise ValueError(f"max_attempts=0: must be {attempts}")
+        valid_attempts = "a positive number of attempts, or None for no limit"
+        if max_attempts is not None and not number_of(max_attempts, "max_attempts", valid_attempts):
+            raise ValueError(f"max_attempts=0: must be {valid_attempts}")
         if time_limit is not None and not seconds_of(time_limit, "time_limit"):
             raise ValueError("time_limit=0: must be a positive number of seconds, or None for no limit")
         if backoff is not None and (not callable(backoff) or iscoroutinefunction(backoff)):
@@ -567,13 +567,13 @@ class BaseQueue(Unpicklable, Generic[V]):
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
         check_state(state)
         state = None if state is None else STATES[STATES.index(state)]  # a subclass of str can't be encoded
-        found = []
+        jobs = []
         for row in self._core.keyspace.ask(Jobs(self._prefix, state, after, limit)).rows:
             job = row.job
             assert job is not None
             value = self._core.codec.decode(key_of(self._prefix, job.number), row.value)
-            found.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
-        return found
+            jobs.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
+        return jobs
 
     def _putting(self, value: V, priority: int, delay: Seconds, unique: str | None) -> cmd.PutJob:
         """Validate the arguments of `put`, and return its operation."""
@@ -589,7 +589,7 @@ class BaseQueue(Unpicklable, Generic[V]):
     ) -> Steps[int]:
         seconds = self._core.seconds(timeout)
         put = self._putting(value, priority, delay, unique)
-        yield from adopting(waiter, self._prefix, True, seconds)
+        yield from adopting(waiter, self._prefix, True, seconds)  # creates the queue if it is new
         number = yield from waiter.write(Prepared(put, len(put.value) + len(unique or "") + 64), seconds)
         assert isinstance(number, int)
         return number
@@ -614,23 +614,23 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
         seconds = self._core.seconds(timeout)
-        yield from destroy(waiter, self._prefix, True, seconds)
+        yield from destroy(waiter, self._prefix, jobs=True, seconds=seconds)
         yield from remove_records(waiter, self._prefix, seconds)
 
     def _unschedule(self, waiter: Waiter, name: str, timeout: Seconds | None) -> Steps[bool]:
         return remove_record(waiter, record_key(self._prefix, name, self._core.options), self._core.seconds(timeout))
 
     def _take(
-        self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
+        self, waiter: Waiter, block: bool, timeout: Seconds | None, queued_request: LockRequest | None = None
     ) -> Steps[Held]:
-        """Wait for a job, with the arguments of `get`. `asked` is a request that a worker has queued in advance."""
+        """Wait for a job, with the arguments of `get`. A worker may pass a request that it has queued in advance."""
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
-        if asked is None and self._prefix not in core.copy.known_series:
+        if queued_request is None and self._prefix not in core.copy.known_series:
             # Create the queue first. Even a call with a very short timeout gets a second for that.
-            within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
-            yield from adopting(waiter, self._prefix, True, within)
-        held = yield from acquire(waiter, core, self._spec, seconds, wait, asked=asked)
+            create_timeout = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
+            yield from adopting(waiter, self._prefix, jobs=True, seconds=create_timeout)
+        held = yield from acquire(waiter, core, self._spec, seconds, wait, queued_request=queued_request)
         if held is None:
             raise nothing_taken(core.copy, self._prefix, seconds)
         return held
@@ -954,26 +954,26 @@ class Queue(BaseQueue[V]):
 
 def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, JobCounts]:
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
-    own = core.keyspace.full_prefix("")
-    answer = core.keyspace.ask(CountJobs(pack_text(own), nested=True), core.seconds(timeout))
-    core.keyspace.warn_if_unreadable(own)
+    full_prefix = core.keyspace.full_prefix("")
+    answer = core.keyspace.ask(CountJobs(pack_text(full_prefix), nested=True), core.seconds(timeout))
+    core.keyspace.warn_if_unreadable(full_prefix)
     return {prefix: JobCounts(*each) for prefix, each in sorted(answer.job_counts.items()) if prefix}
 
 
-def wait_arguments(block: bool, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:
+def wait_arguments(block: bool, timeout: Seconds | None, answer_timeout: float) -> tuple[bool, float | None]:
     """Return whether to wait for a job if there is none, and how many seconds the call may take (None: no limit).
 
-    `block` and `timeout` have the same meaning as in `queue.Queue.get`. A non-blocking call still waits up to `answer`
-    seconds for the cluster's answer.
+    `block` and `timeout` have the same meaning as in `queue.Queue.get`. A non-blocking call still waits up to
+    `answer_timeout` seconds for the cluster's answer.
     """
     if type(block) is not bool:
         check_flag(block, "block")
     if not block:
-        return False, answer
+        return False, answer_timeout
     if isinstance(timeout, int | float) and timeout < 0:
         raise ValueError("'timeout' must be a non-negative number")
     seconds = None if timeout is None else seconds_of(timeout, "timeout")
-    return (False, answer) if seconds == 0 else (True, seconds)
+    return (False, answer_timeout) if seconds == 0 else (True, seconds)
 
 
 def nothing_taken(copy: DictCopy, prefix: str, seconds: float | None) -> Exception:

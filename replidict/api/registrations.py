@@ -72,21 +72,21 @@ class _Keeper:
         self._ttl = ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
-        self._latest: Prepared | None = None
-        self._stored: Prepared | None = None
-        self._stored_with: HeldLease | None = None
+        self._latest_put: Prepared | None = None
+        self._stored_put: Prepared | None = None
+        self._stored_lease: HeldLease | None = None
         self._writing = False
         self._is_taken_over = False
         self._seen_at: int | None = None  # the last revision known to have the key, or None once it is found missing
         self._updates: list[_Update] = []
-        self._served = 0  # how many of the updates the last write was made for
+        self._updates_in_flight = 0  # how many of the updates the last write was made for
         self._unpin: Callable[[], object] | None = None
         self.closed = False
 
     @property
     def is_stored(self) -> bool:
         """Whether the key has been written with a lease that is still valid, and still exists."""
-        return self._stored_with is not None and self._copy.leases.remaining(self._stored_with) > 0 and self._exists()
+        return self._stored_lease is not None and self._copy.leases.remaining(self._stored_lease) > 0 and self._exists()
 
     def _exists(self) -> bool:
         return self._copy.is_readable and self._keyspace.map.find(self._key) is not None
@@ -97,10 +97,10 @@ class _Keeper:
         def accept() -> None:
             if self._unpin is None:
                 self._unpin = self._copy.pin(self._keyspace.encode(self._key))
-            self._latest = put
+            self._latest_put = put
             # Drop the callers that have timed out, except those of the write in flight, which are counted by position.
-            first = self._served if self._writing else 0
-            self._updates[first:] = [*(each for each in self._updates[first:] if not each.abandoned), update]
+            in_flight = self._updates_in_flight if self._writing else 0
+            self._updates[in_flight:] = [*(each for each in self._updates[in_flight:] if not each.abandoned), update]
             self._advance()
 
         def called() -> None:
@@ -112,7 +112,7 @@ class _Keeper:
 
     def close(self, done: Callable[[], object]) -> None:
         """Stop keeping the key, and revoke its lease. `done` is called when the key is gone."""
-        self.closed = True  # set this before reading `_lease`: `_ask` does it the other way round
+        self.closed = True  # set this before reading `_lease`: `_request_lease` does it the other way round
         if (lease := self._lease) is None:
             done()
         else:
@@ -139,16 +139,16 @@ class _Keeper:
                 if self._unpin is not None:
                     self._unpin()
                 raise LeaseLost(f"the registration of {self._name} is closed")
-            if self._writing or self._latest is None:
+            if self._writing or self._latest_put is None:
                 return
             if lease is None or lease.why:  # `why` is set once the lease has ended
-                self._ask()
+                self._request_lease()
             elif not self._copy.leases.remaining(lease):  # it has not been granted or renewed yet
                 return
-            elif self._updates or self._stored_with is not lease:
-                self._write(self._latest, lease)
+            elif self._updates or self._stored_lease is not lease:
+                self._write(self._latest_put, lease)
             elif self._has_vanished_after_takeover(lease):
-                self._write(self._latest, lease, if_absent=True)
+                self._write(self._latest_put, lease, if_absent=True)
         except ReplidictError as error:
             self._finish(error)
 
@@ -170,29 +170,29 @@ class _Keeper:
         interest = Interest(key=frozenset([canonical_key(self._keyspace.encode(self._key))]))
         try:
             with closing(Cursor(self._copy.history, interest, lambda: None, since)) as cursor:
-                while (found := cursor.read()) is not None:
-                    if any(change.value is not None for change in found.changes):
+                while (batch := cursor.read()) is not None:
+                    if any(change.value is not None for change in batch.changes):
                         return True
-                    cursor.passed(found)
+                    cursor.passed(batch)
                 return False
         except HistoryLost:
             return True
 
-    def _ask(self) -> None:
+    def _request_lease(self) -> None:
         """Request a new lease. `_advance` runs again when it is granted, renewed or lost."""
 
         def answered() -> None:
             if isinstance(write.error, NotCommitted):  # after any other error, `lost` is called
-                self._refused(write.error, len(self._updates))
+                self._on_refusal(write.error, len(self._updates))
             elif isinstance(write.result, str):
-                self._refused(refusal_in(write.result), len(self._updates))
+                self._on_refusal(refusal_in(write.result), len(self._updates))
 
         def lost(why: str) -> None:
-            if lease is not None and lease is self._stored_with and lease.expired:
+            if lease is not None and lease is self._stored_lease and lease.expired:
                 logger.warning("the registration of %s has lapsed, and will be written again: %s", self._name, why)
             self._advance_soon()
 
-        lease = None
+        lease = None  # in case `lost` runs before `ask` has returned
         lease, write = self._copy.leases.ask(self._ttl, answered, {USER: lost})
         lease.on_acknowledged = self._advance_soon
         self._lease = lease
@@ -201,8 +201,8 @@ class _Keeper:
 
     def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
         """Submit a write of the key, on behalf of the callers that are waiting now."""
-        served = len(self._updates)
-        self._served = served
+        update_count = len(self._updates)
+        self._updates_in_flight = update_count
 
         def answered() -> None:
             self._writing = False
@@ -213,14 +213,14 @@ class _Keeper:
             except ReplidictError as error:
                 will_repeat = isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError)
                 if not will_repeat:
-                    self._refused(error, served)
+                    self._on_refusal(error, update_count)
                     return
             else:
-                self._stored = put
-                self._stored_with = lease
-                self._is_taken_over = result is False
+                self._stored_put = put
+                self._stored_lease = lease
+                self._is_taken_over = result is False  # `Add` has found another writer's value
                 self._seen_at = self._copy.revision
-                self._finish(None, served)
+                self._finish(None, update_count)
             self._advance_soon()
 
         assert isinstance(put.operation, cmd.Put)
@@ -233,15 +233,15 @@ class _Keeper:
             self._writing = False
             raise
 
-    def _refused(self, error: ReplidictError, served: int) -> None:
-        """Pass the error of a refused write to the first `served` callers, for whom it was made. Unless a newer value
-        is waiting, go back to the value that was last stored."""
-        has_newer_value = len(self._updates) > served
-        if not served and self._copy.failure is None:
+    def _on_refusal(self, error: ReplidictError, update_count: int) -> None:
+        """Pass the error of a refused write to the first `update_count` callers, for whom it was made. Unless a newer
+        value is waiting, go back to the value that was last stored."""
+        has_newer_value = len(self._updates) > update_count
+        if not update_count and self._copy.failure is None:  # no caller is waiting for this error, so log it
             logger.warning("the registration of %s can't be written again yet: %s", self._name, error)
         elif not has_newer_value:
-            self._latest = self._stored
-        self._finish(error, served)
+            self._latest_put = self._stored_put
+        self._finish(error, update_count)
         if has_newer_value or (self._lease is not None and self._lease.why):
             self._advance_soon()
 

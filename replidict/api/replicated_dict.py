@@ -296,7 +296,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     second.get("greeting", linearizable=True)
             'hello'
         """
-        check_kinds(options, codec, None, True)
+        check_kinds(options, codec, tls=None, share=True)
         seconds = seconds_of(timeout, "timeout")
         d = cls.__new__(cls)
         runner = AttachedRunner(path, None, codec, options, seconds, prefixes=prefixes_to_copy(copy))
@@ -369,7 +369,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     node["greeting"]
             'hello'
         """
-        check_kinds(options, codec, tls, False)
+        check_kinds(options, codec, tls, share=False)
         seconds = seconds_of(timeout, "timeout")
         members = addresses_of(addresses)
         security = credentials_of(members, tls, secret, insecure, token, options.require_encryption)
@@ -784,7 +784,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         keyspace = self._core.keyspace
         codec = self._core.codec
         decode = self._decode
-        warn_of_pattern(keyspace, ..., prefix)
+        warn_of_pattern(keyspace, ANY, prefix)
         if not versioned:
             pairs = page_without_records(codec, lambda n: keyspace.pairs(prefix, after, n, reverse)[1], limit)
             return [(key, decode(key, item.value)) for key, item in pairs]
@@ -1531,7 +1531,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         core = self._core
         seconds = core.seconds(timeout)
-        token = fence_of(fence, core)
+        lock_and_token = fence_of(fence, core)
         core.await_loaded()
         if linearizable:
             core.run(Waiter.read_barrier, seconds)
@@ -1543,7 +1543,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 body.state.finish_body()
         finally:
             body.leave()
-        core.run(body.commit_once, seconds, token)
+        core.run(body.commit_once, seconds, lock_and_token)
 
     def transact(
         self,
@@ -1604,12 +1604,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         core = self._core
         waiter = ThreadWaiter(core.copy)
-        token = fence_of(fence, core)
+        lock_and_token = fence_of(fence, core)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         core.await_loaded()
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             core.await_confirmation(tries.seconds())
-            current = is_current(core.copy)  # whether the copy includes all writes completed before this call
+            is_caught_up = is_current(core.copy)  # whether the copy includes all writes completed before this call
             assignments = Assignments() if writeback else None
             while True:
                 body = Body(core, writeback, seconds=core.seconds(timeout), assignments=assignments)
@@ -1624,20 +1624,20 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                         if body.may_be_stale():
                             core.run(body.catch_up, tries.seconds())
                         raise
-                    if body.must_catch_up(current):
+                    if body.must_catch_up(is_caught_up):
                         core.run(body.catch_up, tries.seconds())
-                        current = True
+                        is_caught_up = True
                         body.check()
-                if body.error is None:
+                if body.error is None:  # otherwise `Body` has suppressed an error that stale data caused
                     try:
-                        core.run(body.state.commit, tries.seconds(), token, tries.before_commit)
+                        core.run(body.state.commit, tries.seconds(), lock_and_token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
-                        conflicting = error.keys
+                        conflicting_keys = error.keys
                 else:
-                    conflicting = tuple(body.changed)
+                    conflicting_keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                waiter.run(tries.again(conflicting, body))
+                waiter.run(tries.again(conflicting_keys, body))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 
@@ -2144,7 +2144,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_takes(work, "run_as_leader", "held")
         if self._core.copy.failure is not None:
             raise_copy(self._core.copy.failure)
-        spec = lock_spec(name, ttl, False, info)
+        spec = lock_spec(name, ttl, shared=False, info=info)
         self._core.await_loaded()
         self._core.copy.check_access(Touch("lock", spec.name))
         return Leadership(self._core, spec, work)

@@ -33,7 +33,7 @@ def _prepare_job(prefix: str, name: str, priority: int, unique: bool) -> cmd.Put
     """Validate the arguments of `schedule`, and return the operation that puts its jobs, without a value."""
     check_priority(priority)
     if not isinstance(unique, bool):
-        raise ValueError(f"unique={brief(unique)}: must be True or False, because the schedule names its jobs")
+        raise ValueError(f"unique={brief(unique)}: must be True or False. A schedule chooses its jobs' name itself")
     if not unique:
         return cmd.PutJob(prefix, b"", int(priority), 0)
     job_name = FOLDER + text_of(name, "name", 1)
@@ -63,24 +63,24 @@ class BaseSchedule(Unpicklable):
         self._process = os.getpid()
         self._timeout = core.timeout
         self._encode: Callable[[Any], bytes]
-        self._make: Callable[[datetime], Any]
+        self._make_value: Callable[[datetime], Any]
         if callable(value):
             check_takes(value, "schedule", "due")
-            self._make = value
+            self._make_value = value
             self._encode = core.codec.encode
         else:
             data = core.codec.encode(value)
-            self._make = lambda due: data
+            self._make_value = lambda due: data
             self._encode = bytes
         self._identity = id(core.copy), prefix, name
         self._definition = job, value if callable(value) else data
 
     def _open_loop(self, waiter: Waiter) -> Steps[None]:
         """Write the record, and warn if the name is already open for another job."""
-        other = _opened.get(self._identity)
-        if other is None or other.next_run is None:
+        earlier_schedule = _opened.get(self._identity)
+        if earlier_schedule is None or earlier_schedule.next_run is None:
             _opened[self._identity] = self
-        elif other._definition != self._definition:
+        elif earlier_schedule._definition != self._definition:
             warn_caller(
                 f"{self._loop.label} is already open with another value or other options, and each due time puts the "
                 "job of only one of them. Give each schedule its own name, or close the earlier one first"
@@ -168,7 +168,7 @@ class Schedule(BaseSchedule):
         try:
             while (due := waiter.run(loop.until_due(waiter))) is not None:
                 try:
-                    value = self._make(due)
+                    value = self._make_value(due)
                     check_has_run(value, "schedule", USE_AIO)
                     data = self._encode(value)
                 except BaseException as error:  # noqa: BLE001 -- even `SystemExit` must not end the schedule unnoticed

@@ -69,14 +69,14 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         super().__init__(core, wake)
         self.prefix = prefix
         self._items = core.keyspace.whole.map
-        self._seen: Series | None = None  # the stream's counter as last seen, to notice if the stream is destroyed
-        self._begun = not after
+        self._last_series: Series | None = None  # the counter as last seen, to notice if the stream is destroyed
+        self._skips_gaps = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
         self._begin(after)
 
     def _begin(self, after: int | None) -> None:
-        self._seen = self._series()
+        self._last_series = self._series()
         if after is None:
             self.position = self._last()
         elif after == 0:
@@ -98,16 +98,16 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _oldest(self, after: int = 0) -> int:
         """Return the lowest entry number greater than `after`. If there is no such entry, return the number that the
         next entry will get."""
-        found = entries_of(self._copy, self.prefix, after, 1)
-        return found[0][0] if found else self._last() + 1
+        entries = entries_of(self._copy, self.prefix, after, 1)
+        return entries[0][0] if entries else self._last() + 1
 
     def _take(self) -> Entry[V] | None:
         self._check_reached()
-        found = self._next()
-        if found is None:
+        entry = self._next()
+        if entry is None:
             self._arm()
-            found = self._next()
-        return found
+            entry = self._next()
+        return entry
 
     def _check_reached(self) -> None:
         """Raise `HistoryLost` if the follower was asked to resume after an entry that the stream never had."""
@@ -126,8 +126,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             try:
                 self.cursor.restart(self.cursor.history.newest)
                 # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
-                while (found := self.cursor.read()) is not None:
-                    self.cursor.passed(found)
+                while (batch := self.cursor.read()) is not None:
+                    self.cursor.passed(batch)
                 return
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
@@ -135,11 +135,11 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it. Its numbers then start at
         1 again, and the new entries must not be mistaken for the old stream's."""
-        seen = self._seen
+        previous = self._last_series
         series = self._series()
-        is_same_stream = seen and series and series.last >= seen.last and seen.since in (0, series.since)
-        if seen is None or not seen.last or is_same_stream:
-            self._seen = series
+        is_same_stream = previous and series and series.last >= previous.last and previous.since in (0, series.since)
+        if previous is None or not previous.last or is_same_stream:
+            self._last_series = series
             return
         raise HistoryLost(
             f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
@@ -161,7 +161,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
         self.position = number
-        self._begun = True
+        self._skips_gaps = True
         return entry
 
     def _after_gap(self, number: int, last: int) -> Entry[V] | None:
@@ -172,7 +172,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         series = self._series()
         oldest = self._oldest(self.position)
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
-        if self._begun and skipped_to is not None:
+        if self._skips_gaps and skipped_to is not None:
             self.position = skipped_to
             return self._next()
         raise HistoryLost(
@@ -194,8 +194,8 @@ class RemoteEntryReader(EntryReader[V]):
         self._knows_start = False
         self._page = Answer()
         self._rows = dict[str, Item]()
-        self._fetching: QueryRead | None = None
-        self._has_raised = False  # whether the caller has seen the error of `_fetching`
+        self._pending_read: QueryRead | None = None
+        self._has_raised = False  # whether the caller has seen the error of `_pending_read`
         try:
             self._fetch(since=self.cursor.revision if after is None else None)
         except BaseException:
@@ -204,8 +204,8 @@ class RemoteEntryReader(EntryReader[V]):
 
     def _fetch(self, since: int | None = None, *, linearizable: bool = False) -> None:
         self._arm()
-        self._fetching = QueryRead(self._wake, ReadEntries(self.prefix, self.position, PAGE, since), linearizable)
-        self._copy.reads.submit(self._fetching)
+        self._pending_read = QueryRead(self._wake, ReadEntries(self.prefix, self.position, PAGE, since), linearizable)
+        self._copy.reads.submit(self._pending_read)
 
     @override
     def _series(self) -> Series | None:
@@ -231,16 +231,16 @@ class RemoteEntryReader(EntryReader[V]):
         A follower that wants only new entries then begins after the node's newest entry. Without this wait, it would
         begin at the copy's revision, which is only as recent as the node's last ping.
         """
-        if (fetching := self._fetching) is None or self._knows_start:
+        if (pending_read := self._pending_read) is None or self._knows_start:
             return
-        assert isinstance(fetching.query, ReadEntries)
+        assert isinstance(pending_read.query, ReadEntries)
         copy = self._copy
-        is_from_now = fetching.query.since is not None
+        is_from_now = pending_read.query.since is not None
         deadline = copy.clock() + copy.timeout
-        while not (fetching.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
+        while not (pending_read.answered or self.cursor.closed) and copy.reads.is_served and copy.clock() < deadline:
             yield ANSWER_TIME
         self._receive_page()
-        if is_from_now and self._fetching is None:
+        if is_from_now and self._pending_read is None:
             self.position = self._last()
             if len(self._rows) == PAGE:
                 self._fetch()
@@ -248,20 +248,20 @@ class RemoteEntryReader(EntryReader[V]):
     def _receive_page(self) -> None:
         """Use the page that has arrived, if any. If its query has failed, raise the error. The next call then repeats
         the query."""
-        fetching = self._fetching
-        if fetching is None or not fetching.answered:
+        pending_read = self._pending_read
+        if pending_read is None or not pending_read.answered:
             return
-        assert isinstance(fetching.query, ReadEntries)
+        assert isinstance(pending_read.query, ReadEntries)
         if self._has_raised:
             self._has_raised = False
-            self._fetch(fetching.query.since, linearizable=fetching.linearizable)
+            self._fetch(pending_read.query.since, linearizable=pending_read.linearizable)
             return
-        self._has_raised = fetching.error is not None
-        self._page = fetching.take()  # raises `fetching.error`
-        self._fetching = None
+        self._has_raised = pending_read.error is not None
+        self._page = pending_read.take()  # raises that error
+        self._pending_read = None
         self._rows = _by_key(self._page.rows)
         if not self._knows_start:
-            self._set_start(fetching.query, fetching.linearizable)
+            self._set_start(pending_read.query, pending_read.linearizable)
 
     def _set_start(self, query: ReadEntries, was_linearizable: bool) -> None:
         """Decide from the first page where the follower begins."""
@@ -271,20 +271,20 @@ class RemoteEntryReader(EntryReader[V]):
         wants_all_entries = query.since is None and not self.position
         self.position = self._oldest() - 1 if wants_all_entries else self._page.position
         self._reached = self._last() if self.position > self._last() else None
-        self._seen = self._series()
+        self._last_series = self._series()
         self._knows_start = True
 
     @override
     def _take(self) -> Entry[V] | None:
         self._receive_page()
-        if self._fetching is not None:
+        if self._pending_read is not None:
             return None
         self._check_reached()
         is_past_full_page = len(self._rows) == PAGE and key_of(self.prefix, self.position) == next(reversed(self._rows))
-        found = None if is_past_full_page else self._next()
-        if found is None and (is_past_full_page or self._has_changed()):
+        entry = None if is_past_full_page else self._next()
+        if entry is None and (is_past_full_page or self._has_changed()):
             self._fetch()
-        return found
+        return entry
 
     def _has_changed(self) -> bool:
         try:
@@ -294,7 +294,7 @@ class RemoteEntryReader(EntryReader[V]):
 
     @override
     def wait(self, seconds: float | None) -> Steps[bool]:
-        return super().wait(seconds) if self._fetching is None else wait_for_node(self._copy, seconds)
+        return super().wait(seconds) if self._pending_read is None else wait_for_node(self._copy, seconds)
 
 
 def _by_key(rows: Iterable[Row]) -> dict[str, Item]:
@@ -377,11 +377,11 @@ class BaseStream(Unpicklable, Generic[V]):
         after = number_of(after, "after", "the number of an entry, or 0")
         decode = self._core.codec.decode
         if self._is_copied():
-            found = self._copied(after, limit)
+            entries = self._copied(after, limit)
         else:
             rows = self._core.keyspace.ask(ReadEntries(self._prefix, after, limit)).rows
-            found = [(int(key[-DIGITS:]), key, row) for key, row in _by_key(rows).items()]
-        return [Entry(number, decode(key, item.value)) for number, key, item in found]
+            entries = [(int(key[-DIGITS:]), key, row) for key, row in _by_key(rows).items()]
+        return [Entry(number, decode(key, item.value)) for number, key, item in entries]
 
     def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:
         seconds = self._core.seconds(timeout)
@@ -397,7 +397,7 @@ class BaseStream(Unpicklable, Generic[V]):
         state.enqueue(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep), value)
 
     def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
-        return destroy(waiter, self._prefix, False, self._core.seconds(timeout))
+        return destroy(waiter, self._prefix, jobs=False, seconds=self._core.seconds(timeout))
 
     def __repr__(self) -> str:
         kept = "" if self._keep is None else f", keep={self._keep}"

@@ -53,10 +53,10 @@ def seconds_until(deadline: int, copy: DictCopy) -> float:
 
 def versioned_of(value: V, item: Item, deadline: int | None, copy: DictCopy) -> Versioned[V]:
     """Return the `Versioned` for an item and its decoded value. `deadline` is None if the key is permanent."""
-    found = Versioned(value, item.revision)
+    versioned = Versioned(value, item.revision)
     if deadline is not None:
-        found.ttl = seconds_until(deadline, copy)
-    return found
+        versioned.ttl = seconds_until(deadline, copy)
+    return versioned
 
 
 class Keys(KeysView[K]):

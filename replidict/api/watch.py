@@ -51,7 +51,7 @@ from replidict.runtime.threads import Call, in_node_thread
 
 Given = TypeVar("Given")
 
-_State: TypeAlias = Collection[tuple[Hashable, Item]]
+_SnapshotItems: TypeAlias = Collection[tuple[Hashable, Item]]
 
 
 ANY: Final[Any] = type("ANY", (), {"__repr__": lambda self: "ANY", "__slots__": ()})()
@@ -159,10 +159,10 @@ class Reader(Generic[Given]):
             raise ClosedError(f"this {self.kind} is closed: to continue, open another one with after={self.position}")
         if self._copy.failure is not None:
             raise_copy(self._copy.failure)
-        given = self._take()
-        if given is None and self._copy.read_only is not None:  # no further change will arrive
+        item = self._take()
+        if item is None and self._copy.read_only is not None:  # no further change will arrive
             raise_copy(self._copy.read_only)
-        return given
+        return item
 
     def _take(self) -> Given | None:
         raise NotImplementedError
@@ -229,7 +229,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         """The pending call of `look`, or None."""
         self._query: QueryRead | None = None
         """The query for a snapshot of keys that are not copied, while it is unanswered."""
-        self._state: tuple[int, _State] | None = None
+        self._pending_snapshot: tuple[int, _SnapshotItems] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
@@ -280,37 +280,37 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def _take(self) -> Change[K, V] | None:
         """Return the pending snapshot or the next change, or None. With `resync`, lost history or an undecodable value
         makes the reader ask for a snapshot instead of raising an error."""
-        found: Found | None = None
+        batch: Found | None = None
         changes: Sequence[KeyChange] = ()
-        if self._state is None and self._phase is _WatchPhase.CHANGES:
+        if self._pending_snapshot is None and self._phase is _WatchPhase.CHANGES:
             try:
                 if self._reached is not None:
                     raise from_elsewhere(self.cursor.revision, self._reached, self.cursor.history)
-                found = self.cursor.read()
-                while found is not None and found.changes:
-                    changes = self._shown(found.changes)
+                batch = self.cursor.read()
+                while batch is not None and batch.changes:
+                    changes = self._visible_changes(batch.changes)
                     if changes:
                         break
-                    self.cursor.passed(found)  # all its changes are hidden
-                    found = self.cursor.read()
+                    self.cursor.passed(batch)  # all its changes are hidden
+                    batch = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
                     raise
                 self._phase = _WatchPhase.SNAPSHOT
                 self._reached = None
-        if self._state is not None:
-            return self._snapshot(*self._state)
-        if found is None:
+        if self._pending_snapshot is not None:
+            return self._snapshot(*self._pending_snapshot)
+        if batch is None:
             return None
         try:
-            change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, changes)))
+            change: Change[K, V] = Change(batch.revision, "changes", tuple(map(self._event, changes)))
         except DecodingError:
             if not self._resync:
                 raise
             # The value may have been repaired since. If not, the snapshot raises the error.
             self._phase = _WatchPhase.SNAPSHOT
             return None
-        self.cursor.passed(found)
+        self.cursor.passed(batch)
         return change
 
     @override
@@ -377,30 +377,30 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return
         interest = self._interest
         if self._is_copied:
-            self._use_state(self._copy.revision, self._keyspace.snapshot(interest.key, interest.prefix))
+            self._use_snapshot(self._copy.revision, self._keyspace.snapshot(interest.key, interest.prefix))
         elif self._query is None:
             prefix = None if interest.prefix is None else pack_text(interest.prefix)
-            wanted = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
-            self._query = QueryRead(self._wake, wanted)
+            query = Pairs(prefix) if interest.encoded is None else Find([interest.encoded])
+            self._query = QueryRead(self._wake, query)
             self._copy.reads.submit(self._query)
 
     def _use_fetched(self, answer: Answer) -> None:
         rows = sorted(answer.rows, key=attrgetter("position"))
         with suppress(HistoryLost):  # the changes after the snapshot were dropped meanwhile, so take another one
-            self._use_state(answer.revision, [(canonical_key(row.key), row) for row in rows])
+            self._use_snapshot(answer.revision, [(canonical_key(row.key), row) for row in rows])
 
-    def _use_state(self, revision: int, found: _State) -> None:
+    def _use_snapshot(self, revision: int, items: _SnapshotItems) -> None:
         if self._read_up_to is None:
             self._read_up_to = self.cursor.revision
         self.cursor.restart(revision)
-        self._state = revision, found
+        self._pending_snapshot = revision, items
         self._phase = _WatchPhase.CHANGES
 
     def check_start(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Raise `HistoryLost`, or with `resync` ask for a snapshot, if the node of a partial copy no longer has the
         changes after the revision at which this watch begins."""
         if self._copy.prefixes is not None and not self.wants_state and self.position < self._copy.revision:
-            yield from waiter.ask(NOTHING_BUT_ORDER, seconds)
+            yield from waiter.ask(NOTHING_BUT_ORDER, seconds)  # the node handles the watch before this empty query
             try:
                 self.cursor.read()
             except HistoryLost:
@@ -438,7 +438,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             self._phase = _WatchPhase.SNAPSHOT
         self._wake()
 
-    def _shown(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
+    def _visible_changes(self, changes: Sequence[KeyChange]) -> Sequence[KeyChange]:
         """Return the changes without those to the records of schedules, if the view has a type."""
         if self._codec.converter is None:
             return changes
@@ -462,7 +462,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return self._keyspace.peek(key) != item.value
         return self.cursor.history.has_changed(item.key, revision)
 
-    def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
+    def _snapshot(self, revision: int, items: _SnapshotItems) -> Change[K, V] | None:
         """Decode the pending snapshot. With `resync`, returns None if a value can't be decoded but has changed since,
         so that a new snapshot is taken."""
         events = []
@@ -473,8 +473,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 reads.note_key(canonical_key(self._interest.encoded))
         if self._interest.key is None:  # the token's rights may have been unknown when the watch was opened
             self._keyspace.warn_if_unreadable(self._interest.prefix or "")
-        for where, item in items:
-            if not self._interest.covers(where):
+        for canonical, item in items:
+            if not self._interest.covers(canonical):
                 continue
             key = self._keyspace.decode(item.key)
             if is_hidden(self._codec, key, item.value):
@@ -483,13 +483,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
             except DecodingError:
                 if self._resync:
-                    self._state = None
+                    self._pending_snapshot = None
                     self._phase = _WatchPhase.SNAPSHOT
                     if self._is_outdated(key, item, revision):
                         return None
                 raise
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
-        self._state = None
+        self._pending_snapshot = None
         self._read_up_to = None
         return change
 
@@ -538,10 +538,10 @@ class BaseIterator(Unpicklable, Generic[Given]):
         clock = self._copy.clock
         deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
         timed_out = False
-        while (found := self._reader.take()) is None and not timed_out:
-            left = None if deadline is None else max(deadline - clock(), 0.0)
-            timed_out = not (yield from self._reader.wait(left))
-        return found
+        while (item := self._reader.take()) is None and not timed_out:
+            seconds_left = None if deadline is None else max(deadline - clock(), 0.0)
+            timed_out = not (yield from self._reader.wait(seconds_left))
+        return item
 
     def close(self) -> None:
         """Stop reading. A loop over this object ends, even if it is waiting. `next` then raises `ClosedError`.
@@ -565,13 +565,13 @@ class BlockingIterator(BaseIterator[Given]):
 
     def __next__(self) -> Given:
         try:
-            found = self._next(None)
+            item = self._next(None)
         except ClosedError:
             if self._reader.cursor.closed and not self._reader.cursor.inherited:
                 raise StopIteration from None
             raise
-        assert found is not None, "without a timeout, `_next` waits until there is something to read"
-        return found
+        assert item is not None, "without a timeout, `_next` waits until there is something to read"
+        return item
 
     def __enter__(self) -> Self:
         return self
@@ -652,8 +652,8 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
                 except ReadTimeout:
                     if not core.copy.is_unconfirmed:
                         raise
-                left = max(deadline - core.copy.clock(), 0.0)
-                if not self._waiter.run(self._reader.wait(left)):
+                seconds_left = max(deadline - core.copy.clock(), 0.0)
+                if not self._waiter.run(self._reader.wait(seconds_left)):
                     break
         except BaseException:
             self._reader.cursor.close()

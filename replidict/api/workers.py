@@ -120,7 +120,7 @@ class JobSource(Protocol):
     _spec: JobSpec
 
     def _take(
-        self, waiter: Waiter, block: bool, timeout: Seconds | None, asked: LockRequest | None = None
+        self, waiter: Waiter, block: bool, timeout: Seconds | None, queued_request: LockRequest | None = None
     ) -> Steps[Held]: ...
 
     def _job(self, held: Held, before_done: BeforeDone) -> Any: ...
@@ -174,9 +174,9 @@ class BaseWorker(Unpicklable):
         cover the queue."""
         check_runs(handler, "worker")
         check_takes(handler, "worker", "the job")
-        jobs = "how many jobs may run at a time, at least 1"
-        if not number_of(concurrency, "concurrency", jobs):
-            raise ValueError(f"concurrency=0: must be {jobs}")
+        valid_concurrency = "how many jobs may run at a time, at least 1"
+        if not number_of(concurrency, "concurrency", valid_concurrency):
+            raise ValueError(f"concurrency=0: must be {valid_concurrency}")
         self._grace = seconds_of(grace, "grace")
         self._queue = queue
         self._core = queue._core
@@ -186,8 +186,8 @@ class BaseWorker(Unpicklable):
         self._slots = [Slot(new_waiter()) for _ in range(concurrency)]
         self._supervisor = new_waiter()
         self._stopping = False
-        self._hurried = False
-        self._watching = False  # whether the supervisor looks for unused requests in `Slot.ahead`
+        self._skips_grace = False
+        self._checks_unused = False  # whether the supervisor looks for unused requests in `Slot.ahead`
         self._ended = Latch()
         self._error: BaseException | None = None
         self._stop_requests = StopRequests()
@@ -222,7 +222,7 @@ class BaseWorker(Unpicklable):
 
     def _hurry(self) -> None:
         """Take no more jobs, and end the grace period."""
-        self._hurried = True
+        self._skips_grace = True
         self._begin_stop()
 
     def _on_signal(self, number: int) -> None:
@@ -232,7 +232,7 @@ class BaseWorker(Unpicklable):
     def _interrupt(self) -> None:
         """Begin to stop or, if this is a second request to do so, end the grace period."""
         if self._stop_requests.note():
-            self._hurried = True
+            self._skips_grace = True
         self._begin_stop()
 
     @property
@@ -268,10 +268,10 @@ class BaseWorker(Unpicklable):
             try:
                 if not waiter.copy.is_readable:
                     yield from waiter.until_readable(inf)
-                ahead = None
+                queued_request = None
                 with suppress(IndexError):
-                    ahead = slot.ahead.pop()
-                held = yield from self._queue._take(waiter, True, None, ahead)
+                    queued_request = slot.ahead.pop()
+                held = yield from self._queue._take(waiter, True, None, queued_request)
                 slot.held = held
                 if self._warned_at is not None:
                     self._warned_at = None
@@ -331,7 +331,7 @@ class BaseWorker(Unpicklable):
                 logger.info("the handler of job %d of %r has ended, long after its time_limit", job.number, self._name)
             slot.call = None
 
-    def _handled(self, slot: Slot, result: object, instead: str) -> None:
+    def _after_handler(self, slot: Slot, result: object, instead: str) -> None:
         """Call this at the end of a job's `with` block, with the handler's result. Raises `TypeError` if that is an
         awaitable or a generator, which nothing would run. `instead` is the advice for that error."""
         if result is not None and (isawaitable(result) or isgenerator(result) or isasyncgen(result)):
@@ -340,9 +340,9 @@ class BaseWorker(Unpicklable):
             raise self._refuse(slot, f"the handler has returned {brief(result)}, which nothing runs: {instead}")
         slot.returned = True
         self._has_finished_job = True
-        self._ask_ahead(slot)
+        self._request_next_job(slot)
 
-    def _ask_ahead(self, slot: Slot) -> bool:
+    def _request_next_job(self, slot: Slot) -> bool:
         """Queue the request for the next job, so that it shares a log entry with the write that finishes this one.
         Returns whether this call has queued a request."""
         if self._stopping or slot.ahead:
@@ -351,7 +351,7 @@ class BaseWorker(Unpicklable):
         spec = self._queue._spec
         request = locks.request(spec, slot.waiter.wake)
         try:
-            locks.ask(request, spec, True, later=True)
+            locks.ask(request, spec, wait=True, later=True)
         except BaseException as error:
             locks.withdraw(request)
             if isinstance(error, ReplidictError):  # the dict is closing, which `_next` will report
@@ -366,9 +366,9 @@ class BaseWorker(Unpicklable):
         With a time limit, no job is requested, because its time would run while the handler is still busy.
         """
         may_ask = slot.held is held and not self._queue._spec.limit_ms
-        has_asked = may_ask and self._ask_ahead(slot)
-        if has_asked and not self._watching:
-            self._watching = True
+        has_asked = may_ask and self._request_next_job(slot)
+        if has_asked and not self._checks_unused:
+            self._checks_unused = True
             self._supervisor.wake()
         return FOR_EVER if slot.returned else None
 
@@ -397,12 +397,12 @@ class BaseWorker(Unpicklable):
 
     def _leave(self, slot: Slot) -> None:
         """Call this when the thread or task of a slot ends."""
-        self._drop_ahead(slot)
+        self._withdraw_next_request(slot)
         slot.held = None
         slot.over = True
         self._begin_stop()
 
-    def _drop_ahead(self, slot: Slot) -> None:
+    def _withdraw_next_request(self, slot: Slot) -> None:
         for request in list(slot.ahead):
             self._drop(slot, request)
 
@@ -416,7 +416,7 @@ class BaseWorker(Unpicklable):
 
     def _give_back(self, slot: Slot) -> bool:
         """Give a slot's job back without counting the attempt. Returns whether the slot still had a job."""
-        self._drop_ahead(slot)
+        self._withdraw_next_request(slot)
         if (held := slot.held) is None:
             return False
         slot.abandoned = True
@@ -432,12 +432,12 @@ class BaseWorker(Unpicklable):
             "the worker of %r has started, and runs up to %s at a time", self._name, counted(len(self._slots), "job")
         )
         while not self._stopping:
-            if self._watching:
+            if self._checks_unused:
                 yield from self._drop_unused()
             else:
                 yield self._enforce_time_limit()
         for slot in self._slots:
-            self._drop_ahead(slot)
+            self._withdraw_next_request(slot)
         if running := sum(slot.held is not None for slot in self._slots):
             logger.info(
                 "the worker of %r is stopping, and waits up to %g s for %s",
@@ -447,12 +447,12 @@ class BaseWorker(Unpicklable):
             )
         copy = self._core.copy
         leader_seen_at = copy.clock()
-        for left in self._until(lambda: self._hurried or all(map(self._is_over, self._slots)), self._grace):
+        for seconds_left in self._until(lambda: self._skips_grace or all(map(self._is_over, self._slots)), self._grace):
             if copy.has_leader or not self._is_interrupted:
                 leader_seen_at = copy.clock()
             elif copy.clock() >= leader_seen_at + ELECTION_TIME:
                 return  # the handlers may be waiting for the cluster too
-            yield min(left or 0.0, self._enforce_time_limit() or inf)
+            yield min(seconds_left or 0.0, self._enforce_time_limit() or inf)
 
     def _is_over(self, slot: Slot) -> bool:
         """Whether the supervisor can stop waiting for a slot: it has ended or, after Ctrl-C, it only waits for a
@@ -465,19 +465,19 @@ class BaseWorker(Unpicklable):
         if not (limit_ms := self._queue._spec.limit_ms):
             return None
         now = self._core.copy.clock()
-        pause = min(limit_ms / 1000, STUCK_AFTER)  # so a job that begins meanwhile can't be overdue before the check
+        next_check = min(limit_ms / 1000, STUCK_AFTER)  # a job that begins meanwhile can't be overdue earlier
         for slot in self._slots:
             if (call := slot.call) is None or call.is_stuck:
                 continue
             if now < call.deadline:
-                pause = min(pause, call.deadline - now)
+                next_check = min(next_check, call.deadline - now)
             elif call.is_overdue:
                 self._report_stuck(call)
             else:
                 call.is_overdue = True
                 call.deadline = now + STUCK_AFTER
                 self._time_out(slot, call)
-        return pause
+        return next_check
 
     def _time_out(self, slot: Slot, call: TimedCall) -> None:
         """Give back a job that has run out of time, unless the cluster has taken it or the handler is ending it."""
@@ -494,7 +494,7 @@ class BaseWorker(Unpicklable):
             call.number, self._name, self._describe_stuck(call),
         )  # fmt: skip
         call.is_stuck = True
-        if (error := self.error) is not self._error:
+        if (error := self.error) is not self._error:  # all handlers are stuck now
             logger.error("%s", error)
 
     def _describe_stuck(self, call: TimedCall) -> str:
@@ -507,9 +507,9 @@ class BaseWorker(Unpicklable):
         yield from self._until(lambda: self._stopping, AHEAD_FOR)
         for slot, request in answered:
             self._drop(slot, request)
-        self._watching = False  # reset it first: a slot that makes a request from now on sets it again
+        self._checks_unused = False  # reset it first: a slot that makes a request from now on sets it again
         if any(slot.ahead for slot in self._slots):
-            self._watching = True
+            self._checks_unused = True
 
     def _abandon(self) -> bool:
         """Give back the jobs that are still running. Returns whether there were any."""
@@ -636,7 +636,8 @@ class Worker(BaseWorker):
                     self._fail(error)
                     self._leave(slot)
             waiter.run(self._until_grace_ends())
-            waiter.run(self._settle(self._abandon()))
+            had_jobs = self._abandon()
+            waiter.run(self._settle(had_jobs))
         finally:
             self._note_end()
 
@@ -655,7 +656,7 @@ class Worker(BaseWorker):
     def _run_job(self, slot: Slot, job: AbstractContextManager[object]) -> None:
         try:
             with job, self._handling(slot, job):
-                self._handled(slot, self._call(slot, job), USE_ASYNCIO)
+                self._after_handler(slot, self._call(slot, job), USE_ASYNCIO)
         except BaseException as error:
             if not self._only_ends_attempt(error):
                 raise

@@ -483,9 +483,9 @@ def test_pauses_of_work_that_fails() -> None:
     again after the function has run for a long time."""
     pauses = [0.0]
     for _ in range(10):
-        pauses.append(next_pause(pauses[-1], led=1.0))
+        pauses.append(next_pause(pauses[-1], ran_for=1.0))
     assert pauses == pytest.approx([0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30])
-    assert next_pause(30.0, led=3600.0) == 0.1
+    assert next_pause(30.0, ran_for=3600.0) == 0.1
 
 
 def test_what_is_no_lock(d: Dict) -> None:

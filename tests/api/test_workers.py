@@ -707,7 +707,7 @@ def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
 
         put(d, 1)
         with start(d, handle, {"ttl": 600}):
-            wait_until(lambda: seen and (seen[0]._request.sent or not seen[0]._open), "the job is being finished")
+            wait_until(lambda: seen and (seen[0]._request.sent or not seen[0]._has_job), "the job is being finished")
             core_of(d).timeout = 60
             cluster.heal()
             until_done(d)

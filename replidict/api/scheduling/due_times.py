@@ -67,17 +67,17 @@ class DueTimes:
     def latest(self, after: datetime, until: datetime) -> datetime | None:
         """Return the last due time that is later than `after` and not later than `until`, or None if there is none.
         This is a binary search, so years of missed times take only a few dozen steps."""
-        found = None
+        latest_due = None
         limit = until
-        while (first := self.after(found or after)) <= until:
-            middle = first + (limit - first) / 2
-            later = self.after(middle)
-            if later <= until:
-                found = later
+        while (next_due := self.after(latest_due or after)) <= until:
+            middle = next_due + (limit - next_due) / 2
+            after_middle = self.after(middle)
+            if after_middle <= until:
+                latest_due = after_middle
             else:  # nothing is due after the middle
-                found = first
+                latest_due = next_due
                 limit = middle
-        return found
+        return latest_due
 
 
 def zone_in(text: str) -> dt.tzinfo:
@@ -96,10 +96,11 @@ def _expression_of(cron: str) -> str:
             raise ValueError(f"cron={brief(cron)}: must be five fields, or one of {', '.join(NICKNAMES)}")
         return NICKNAMES[text.lower()]
     fields = text.split()
-    for field, most in zip(reversed(fields), (7, 12, 31, 24, 60, 60), strict=False):
-        if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
+    # From the right: day of the week, month, day of the month, hour, minute, and the optional second.
+    for field, max_step in zip(reversed(fields), (7, 12, 31, 24, 60, 60), strict=False):
+        if any(int(step) > max_step for step in re.findall(r"/(\d+)", field)):
             raise ValueError(
-                f"cron={brief(cron)}: the step in {brief(field)} must be at most {most}, because it counts only "
+                f"cron={brief(cron)}: the step in {brief(field)} must be at most {max_step}, because it counts only "
                 "within its field. For a longer interval, use every="
             )
     return " ".join(fields)

@@ -50,13 +50,13 @@ def page_without_records(codec: ValueCodec, read: Callable[[int | None], list[Ro
     A page with records is read again with a higher limit, so that it still shows one moment."""
     if codec.converter is None:
         return read(limit)
-    asked = limit
+    read_limit = limit
     while True:
-        rows = read(asked)
-        shown = [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
-        if asked is None or limit is None or len(rows) < asked or len(shown) >= limit:
-            return shown[:limit]
-        asked = limit + 2 * (len(rows) - len(shown))
+        rows = read(read_limit)
+        visible_rows = [row for row in rows if FOLDER not in row[0] or not is_hidden(codec, row[0], row[1].value)]
+        if read_limit is None or limit is None or len(rows) < read_limit or len(visible_rows) >= limit:
+            return visible_rows[:limit]
+        read_limit = limit + 2 * (len(rows) - len(visible_rows))
 
 
 class TypedListing:
@@ -70,8 +70,8 @@ class TypedListing:
         """Return all items, as `Keyspace.items` does."""
         items = self._keyspace.items(values=values)
         keys = self._like_records_in(items) if isinstance(items, FrozenPart) else _like_records(items)
-        found = {key: items[key] if items[key].value else self._keyspace.find(key) for key in keys}
-        hidden = {key for key, item in found.items() if item is None or is_hidden(self._codec, key, item.value)}
+        candidates = {key: items[key] if items[key].value else self._keyspace.find(key) for key in keys}
+        hidden = {key for key, item in candidates.items() if item is None or is_hidden(self._codec, key, item.value)}
         return _without(items, hidden)
 
     def _like_records_in(self, part: FrozenPart) -> list[str]:
@@ -88,10 +88,10 @@ class TypedListing:
             return 0
         if keyspace.lists(keyspace.prefix):  # the keys are copied
             candidates = [(key, keyspace.find(key)) for key in keyspace.copied_keys_containing(FOLDER)]
-            found = [(key, item) for key, item in candidates if item is not None]
+            possible_records = [(key, item) for key, item in candidates if item is not None]
         else:  # ask the node for the records of each queue, unless listing all keys is cheaper
             queues = keyspace.ask(CountJobs(pack_text(keyspace.prefix), nested=True)).job_counts
             if count < KEYS_PER_QUERY * (len(queues) - 1):
                 return len(self.items(values=False))
-            found = [pair for queue in queues for pair in keyspace.pairs(records_of(queue), None, None)[1]]
-        return max(count - sum(is_hidden(self._codec, key, item.value) for key, item in found), 0)
+            possible_records = [pair for queue in queues for pair in keyspace.pairs(records_of(queue), None, None)[1]]
+        return max(count - sum(is_hidden(self._codec, key, item.value) for key, item in possible_records), 0)

@@ -113,7 +113,7 @@ class ScheduleLoop:
         now = self._now()
         self._next = times.after(now)
         self._planner = Planner(times, now)
-        encode_record(ScheduleRecord(times.text, now, self._next), codec)
+        encode_record(ScheduleRecord(times.text, now, self._next), codec)  # fails early if the codec can't store it
         self._decision: _Decision | None = None
         self._pause = 0.0
         self._last_error_kind: type[BaseException] | None = None  # None once things work again
@@ -143,7 +143,7 @@ class ScheduleLoop:
         try:
             yield from waiter.until_readable(self._seconds)
             self._copy.check_access(Touch("entries", self._prefix))
-            yield from adopting(waiter, self._prefix, True, self._seconds)
+            yield from adopting(waiter, self._prefix, jobs=True, seconds=self._seconds)
             yield from asking(waiter, CountJobs(pack_text(self._prefix)), self._seconds)  # fails for a stream
             for _ in range(TRIES):
                 decision = yield from self._read(waiter, may_put=False)
@@ -162,7 +162,7 @@ class ScheduleLoop:
         while not self._has_ended:
             try:
                 decision = yield from self._read(waiter, linearizable=not self._has_caught_up)
-                if decision.changes_record:
+                if decision.changes_record:  # the copy may be stale, so check before acting on it
                     decision = yield from self._read(waiter, linearizable=True)
                     self._decision = decision
                 if decision.plan.due is not None:
@@ -214,10 +214,10 @@ class ScheduleLoop:
         """Sleep for `seconds`, or until the wall clock shows `until`, whichever comes first."""
         deadline = self._copy.clock() + seconds
         while not self._has_ended:
-            left = min(deadline - self._copy.clock(), (until - self._now()).total_seconds())
-            if left <= 0:
+            seconds_left = min(deadline - self._copy.clock(), (until - self._now()).total_seconds())
+            if seconds_left <= 0:
                 return
-            yield min(left, NAP)
+            yield min(seconds_left, NAP)
 
     def _read(self, waiter: Waiter, *, may_put: bool = True, linearizable: bool = False) -> Steps[_Decision]:
         """Read the record, and plan what to do now. Warns once if the record is in the future."""
@@ -247,7 +247,7 @@ class ScheduleLoop:
         writes: list[cmd.Write] = [cmd.Put(self._key, data)]
         if value is not None:
             writes.append(cmd.Enqueue(replace(self._job, value=value)))
-        yield from adopting(waiter, self._prefix, True, self._seconds)
+        yield from adopting(waiter, self._prefix, jobs=True, seconds=self._seconds)
         size = 4 * len(self._key) + len(data) + len(value or b"") + 64
         transaction = cmd.Transact([(self._key, decision.revision)], writes)
         result = yield from waiter.write(Prepared(transaction, size), self._seconds)

@@ -50,13 +50,13 @@ class Planner:
     def __init__(self, times: DueTimes, opened: datetime) -> None:
         self._times = times
         self._since = opened
-        self._seen: ScheduleRecord | None = None
+        self._last_record: ScheduleRecord | None = None
         self._is_announced = False  # whether the record has had this process's definition
 
     def note(self, stored: ScheduleRecord) -> None:
         """Remember a record that was read or written, and when its definition was first opened."""
-        if self._seen is None or (stored.last or EPOCH) >= (self._seen.last or EPOCH):
-            self._seen = stored
+        if self._last_record is None or (stored.last or EPOCH) >= (self._last_record.last or EPOCH):
+            self._last_record = stored
         if stored.when == self._times.text:
             if _is_unset(self._since, stored.since):
                 self._since = stored.since
@@ -72,42 +72,42 @@ class Planner:
             self.note(stored)
         if _is_wrong(self._since, now):
             self._since = now
-        record = self._seen
+        record = self._last_record
         last = None if record is None else record.last
         skipped = None if record is None else record.skipped
         # If the present is in the skipped period, `last` came from a clock that was ahead, and is ignored.
-        period = skipped if skipped is not None and skipped[0] <= now < skipped[1] else None
-        last_handled = (last or EPOCH) if period is None else period[0]
-        done = max(self._since, last_handled)  # no job is put for a time up to this one
-        due = times.latest(done, now) if may_put else None
-        if due is not None and period is not None:
-            skipped = due, period[1]  # progress is recorded by shortening the period
+        current_gap = skipped if skipped is not None and skipped[0] <= now < skipped[1] else None
+        last_handled = (last or EPOCH) if current_gap is None else current_gap[0]
+        handled_until = max(self._since, last_handled)  # no job is put for a time up to this one
+        due = times.latest(handled_until, now) if may_put else None
+        if due is not None and current_gap is not None:
+            skipped = due, current_gap[1]  # progress is recorded by shortening the period
         elif due is not None:
             has_skipped_times = times.after(last or EPOCH) < due - SKEW
             if has_skipped_times:
                 skipped = last or EPOCH, due - SKEW
             last = due
-        following = times.after(due or done)
-        if period is not None and last is not None and following >= period[1]:
-            following = times.after(last)  # the period is used up
-        if record is None or self._should_write_definition(record, now, done, due):
-            return Plan(ScheduleRecord(times.text, self._since, following, last, skipped), due, following)
-        return Plan(replace(record, last=last, skipped=skipped), due, following)
+        next_due = times.after(due or handled_until)
+        if current_gap is not None and last is not None and next_due >= current_gap[1]:
+            next_due = times.after(last)  # the period is used up
+        if record is None or self._should_write_definition(record, now, handled_until, due):
+            return Plan(ScheduleRecord(times.text, self._since, next_due, last, skipped), due, next_due)
+        return Plan(replace(record, last=last, skipped=skipped), due, next_due)
 
     def _notice_reset(self, stored: ScheduleRecord | None, now: datetime) -> None:
         """If a record from a wrong clock was removed, forget it instead of writing it back. The schedule then continues
         after the times that were really handled."""
-        seen = self._seen
+        seen = self._last_record
         if seen is not None and is_ahead(seen, now) and (stored is None or not is_ahead(stored, now)):
-            self._seen = None
+            self._last_record = None
             self._since = max(self._since, now if seen.skipped is None else min(now, seen.skipped[0]))
 
     def _should_write_definition(
-        self, record: ScheduleRecord, now: datetime, done: datetime, due: datetime | None
+        self, record: ScheduleRecord, now: datetime, handled_until: datetime, due: datetime | None
     ) -> bool:
         """Whether this process should write its definition and its next time into the record."""
         if record.when == self._times.text:
-            return due is not None or record.next <= done or _is_wrong(record.since, now)
+            return due is not None or record.next <= handled_until or _is_wrong(record.since, now)
         return not self._is_announced or record.next < now - ABANDONED
 
 
