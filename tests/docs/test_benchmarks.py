@@ -57,7 +57,9 @@ sys.modules.update(dict.fromkeys(["grpc", "diskcache", "django", "redis", "matpl
 
 
 def test_without_names_it_prints_the_latency_of_writes(tmp_path: Path) -> None:
-    """The table fits 80 columns, and needs neither Linux nor other packages. Progress goes to stderr."""
+    """`python -m benchmarks` without arguments prints a table of latencies that fits 80 columns, and needs neither
+    Linux nor optional packages. Progress goes to stderr, and no files are left.
+    """
     (tmp_path / "sitecustomize.py").write_text(LIKE_A_MAC)
     files = tmp_path / "files"
     files.mkdir()
@@ -101,7 +103,9 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path: Path) -> None:
 @needs_linux("these benchmarks measure processes in /proc")
 @pytest.mark.parametrize("name", ["overload", "celery_tasks --systems replidict-single"])
 def test_a_benchmark_with_its_own_command_cleans_up_after_a_signal(name: str, tmp_path: Path) -> None:
-    """Otherwise its files stay in the repository, and the nodes that `overload` has paused stay forever."""
+    """A benchmark that gets SIGTERM exits and removes its files. Otherwise they would stay in the repository, and so
+    would the nodes that `overload` has paused.
+    """
     if name == "overload" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("it needs two processors")
     command = [sys.executable, "-m", *f"benchmarks.{name}".split(), "--directory", str(tmp_path)]
@@ -139,7 +143,9 @@ def test_a_node_that_cannot_write_ends_the_wait_for_a_leader_with_its_error(tmp_
 
 
 def test_a_process_that_cannot_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
-    """The benchmark does not wait for it, and its error is shown."""
+    """If a benchmark's child process can't start, `wait_started` raises instead of hanging, and the child's error is
+    shown.
+    """
     child = Child("nothing", {})
     try:
         with pytest.raises(Failed, match="ended early"):
@@ -157,7 +163,9 @@ def test_failed_writes_give_no_latency() -> None:
 
 
 def test_the_long_suite_runs_only_when_asked() -> None:
-    """`--all` and `--publish` run it, unless benchmarks are named."""
+    """By default only `latency` runs. `--all` and `--publish` choose all published benchmarks, unless
+    some are named.
+    """
 
     def names(*argv: str) -> list[str]:
         return [each.name for each in chosen_by(arguments(argv))]
@@ -168,7 +176,7 @@ def test_the_long_suite_runs_only_when_asked() -> None:
 
 
 def test_the_names_of_earlier_releases_still_work() -> None:
-    """Scripts that were written for them have these."""
+    """The command accepts the old names of benchmarks and compared systems, which existing scripts may use."""
     found = arguments(["hog", "--without", "raft", "--without", "stock", "--without", "etcd"])
     assert (found.names, found.without) == (["busy"], ["hashicorp/raft", "PySyncObj", "etcd"])
 
@@ -219,13 +227,17 @@ def test_a_file_without_results_is_refused_and_kept(
 
 
 def test_files_are_kept_on_a_disk_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the temporary directory is in memory, a sync would cost nothing."""
+    """If the temporary directory is in memory, where a sync costs nothing, benchmarks use the project's
+    folder instead.
+    """
     monkeypatch.setattr("benchmarks.__main__.file_system", lambda _: "tmpfs")
     assert default_directory() == ROOT
 
 
 def test_every_table_fits_120_columns() -> None:
-    """This holds for the saved results, which have all compared systems. No figure is left out to make room."""
+    """With the saved results, which include all compared systems, each benchmark's table fits 120 columns and shows
+    every figure.
+    """
     saved = load(page.RESULTS)
     for benchmark in (each for each in BENCHMARKS if each.published):
         found = saved[benchmark.name]
@@ -327,7 +339,7 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
 def test_the_client_of_etcd_uses_no_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By default, gRPC uses `http_proxy` even for an address of this machine."""
+    """The benchmark's etcd client connects directly even if `http_proxy` is set, which gRPC would otherwise use."""
     with socket.create_server(("127.0.0.1", 0)) as proxy:
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
         for name in ("grpc_proxy", "https_proxy", "no_grpc_proxy", "no_proxy"):
@@ -353,7 +365,9 @@ def test_the_overload_benchmark_floods_a_node(way: str, tmp_path: Path, monkeypa
 
 
 def test_hashicorp_raft_is_looked_for_where_go_finds_it() -> None:
-    """With a wrong path, it would count as not installed, and its benchmarks and its test would be left out."""
+    """The Go packages whose presence is checked are ones that the benchmark program imports. With a wrong path,
+    hashicorp/raft would count as not installed, and be skipped silently.
+    """
     program = (ROOT / "benchmarks/systems/hashicorp_raft/main.go").read_text()
     imported = {hashicorp.GOPATH / "src" / name for name in re.findall(r'"(github\.com/\S+)"', program)}
     assert set(hashicorp.PACKAGES) <= imported
@@ -374,7 +388,7 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
 
 
 def test_etcd_messages() -> None:
-    """The expected bytes are written by hand from the protobuf specification."""
+    """The etcd messages are encoded and decoded correctly. The expected bytes follow the protobuf specification."""
     assert etcd_wire.put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
     assert etcd_wire.range_request(b"k", serializable=True) == b"\x0a\x01k\x38\x01"
     assert etcd_wire.txn_request([b"p"]) == b"\x12\x03\x12\x01p"
@@ -410,7 +424,9 @@ def test_percentiles() -> None:
 
 
 def test_failures_are_counted_and_not_timed() -> None:
-    """A system that fails fast must not look fast."""
+    """`run_threads` counts failed calls as errors, not as timed operations, so a system that fails fast doesn't look
+    fast.
+    """
 
     def fail(_: str) -> None:
         raise OSError("no")
@@ -465,7 +481,9 @@ def test_the_page_shows_the_saved_results() -> None:
 
 
 def test_a_table_names_the_release_of_each_benchmark() -> None:
-    """If only one of its benchmarks is measured again, the others don't pass for new."""
+    """If a table combines several benchmarks and one is measured again, the table names the new release
+    for that one.
+    """
     saved = load(page.RESULTS)
     saved["reads"]["about"]["versions"]["replidict"] = "99"
     assert re.search(r"; `python -m benchmarks reads`, [^;]*replidict 99", page.table(page.TABLES["headlines"], saved))

@@ -42,12 +42,12 @@ def is_defined(name: str) -> bool:
     ],
 )
 def test_cited_functions_exist(page, heading, folder):
-    """Each is defined in the file that the table names."""
+    """Each function or test that a table of the manual cites is defined in the file that the table names."""
     assert [name for name in cited(page, heading) if not is_defined(f"{folder}/{name}")] == []
 
 
 def test_a_missing_function_is_noticed():
-    """A method of another class in the same file doesn't count."""
+    """`is_defined` is false for a method that only another class in the same file has."""
     assert not is_defined("replidict/raft/elections.py::LeaderDeath.see_term")
 
 

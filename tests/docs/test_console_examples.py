@@ -55,10 +55,10 @@ def test_all_of_http_is_documented() -> None:
 
 def test_what_is_compared() -> None:
     """The comparison ignores what differs from run to run, such as ids and times, and nothing else."""
-    one = "node  localhost:9001 (22d46898adf5464ba2d41f308f8dce1d)\nterm  1\ncontent  4 keys\n"
-    assert form(one) == form(one.replace("22d4", "33d4").replace("term  1", "term   7"))
-    assert form(one) != form(one.replace("4 keys", "5 keys"))
-    assert form(one) != form(one.replace("9001", "9002"))
+    status = "node  localhost:9001 (22d46898adf5464ba2d41f308f8dce1d)\nterm  1\ncontent  4 keys\n"
+    assert form(status) == form(status.replace("22d4", "33d4").replace("term  1", "term   7"))
+    assert form(status) != form(status.replace("4 keys", "5 keys"))
+    assert form(status) != form(status.replace("9001", "9002"))
     member = "localhost:9001  voter  leader             29  0.0 s ago   0.3.0\n"
     assert form(member) == form(member.replace("  29  0.0", " 130  1.5"))
     assert form(member) != form(member.replace("voter  ", "learner"))

@@ -104,7 +104,9 @@ def test_a_source_that_is_not_there_is_an_error(name: str, tmp_path: Path) -> No
 
 
 def test_a_shelve_is_found_by_one_of_its_files(tmp_path: Path) -> None:
-    """`replidict import` sends people here who have given it such a file."""
+    """The script copies a shelf if it is given one of the shelf's files, such as `old.dat`. `replidict import` refers
+    users with such a file to this script.
+    """
     with shelve.Shelf(dbm.dumb.open(str(tmp_path / "old"))) as shelf:
         shelf["a"] = [1]
     assert copy(tmp_path / "old.dat", tmp_path / "d").returncode == 0
@@ -112,7 +114,7 @@ def test_a_shelve_is_found_by_one_of_its_files(tmp_path: Path) -> None:
 
 
 def test_a_sqlitedict_is_copied(tmp_path: Path) -> None:
-    """Its table is laid out as sqlitedict does. If the file has several, the user has to choose."""
+    """A file with one sqlitedict table is copied. If it has several tables, the script asks the user to choose one."""
     with closing(sqlite3.connect(tmp_path / "old.sqlite", isolation_level=None)) as db:
         db.execute("CREATE TABLE unnamed (key TEXT PRIMARY KEY, value BLOB)")
         db.execute("INSERT INTO unnamed VALUES ('a', ?)", [pickle.dumps([1, 2])])

@@ -142,8 +142,9 @@ def test_three_machines(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("begins", ["empty", "with peers"])
 def test_pods_replace_a_lost_volume(tmp_path: Path, begins: str) -> None:
-    """With the arguments of kubernetes.yaml, pods found a cluster, or take over the one that 0.5.0 has founded
-    with `--peer`. A pod that then loses its volume becomes a voter again, with all data, and nobody edits anything."""
+    """With the arguments of kubernetes.yaml, pods create a cluster, or take over one that 0.5.0 has created with
+    `--peer`. A pod that then loses its volume becomes a voter again, with all data, and without manual steps.
+    """
     run_in_namespaces("tests.docs.pods", tmp_path, *([] if begins == "empty" else [old_release.sources("0.5.0")]))
 
 
@@ -167,7 +168,7 @@ def test_containers_and_compose_file_agree() -> None:
 
 
 def test_the_image_gets_what_it_needs_and_no_secret():
-    """The build's context has every file that the wheel and the Containerfile need. `make release` builds from it."""
+    """The image's build context has every file that the wheel and the Containerfile need, and no secrets or caches."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]
     wheel = settings["tool"]["hatch"]["build"]["targets"]["wheel"]
@@ -214,8 +215,9 @@ esac
     ],
 )
 def test_rolling_keeps_to_the_disruption_budget(tmp_path, last, status, after):
-    """roll.sh only evicts. It begins with a pod that is down, and if the new version is broken, it stops no other pod
-    and says why it gave up."""
+    """roll.sh replaces pods only by eviction, and begins with one that is down. If the new version is broken, it stops
+    no other pod, and says why it gave up.
+    """
     pods = [tmp_path / "pods" / f"replidict-{number}" for number in range(3)]
     pods[0].parent.mkdir()
     for pod, state in zip(pods, ["old ready", "old ready", last], strict=True):
@@ -264,15 +266,16 @@ def test_pods_know_each_other() -> None:
 
 
 def test_a_busy_pod_is_not_killed() -> None:
-    """The liveness probe needs no HTTP response, because a node with too many connections answers every request with
-    503."""
+    """The liveness probe only opens a TCP connection. An HTTP probe would kill a node that has too many connections,
+    because that answers every request with 503.
+    """
     assert POD["containers"][0]["livenessProbe"].keys() & {"httpGet", "tcpSocket", "exec"} == {"tcpSocket"}
 
 
 def test_pods_restart_one_after_the_other() -> None:
     """A pod is not ready before the DNS caches have forgotten its last address. Until then, the other nodes may not
     find it, and Kubernetes must not stop another one."""
-    assert POD["containers"][0]["readinessProbe"]["initialDelaySeconds"] > 30
+    assert POD["containers"][0]["readinessProbe"]["initialDelaySeconds"] > 30  # seconds that DNS answers are cached
 
 
 def test_a_pod_that_stops_still_serves_for_a_while() -> None:

@@ -195,12 +195,12 @@ def test_each_field_is_explained(name: str) -> None:
     kind: Any = CLASSES[name]
     wanted = [each.name for each in fields(kind)] if is_dataclass(kind) else list(kind._fields)
     sections = sections_of(kind)
-    told = set(named_in(sections.get("Attributes", sections.get("Args", ""))))
+    explained = set(named_in(sections.get("Attributes", sections.get("Args", ""))))
     body = definition_of(name).body
     for field, text in pairwise(body):
         if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr) and isinstance(text.value, ast.Constant):
-            told.add(field.target.id)  # type: ignore[union-attr]
-    assert [each for each in wanted if each not in told] == []
+            explained.add(field.target.id)  # type: ignore[union-attr]
+    assert [each for each in wanted if each not in explained] == []
 
 
 # -- coroutines -----------------------------------------------------------------------------------------------------
@@ -245,7 +245,9 @@ def run_example_with_await(example: doctest.DocTest) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("folder", "run"), [("api", run_example), ("aio", run_example_with_await)])
 def test_the_examples_of_the_previous_release_still_run(folder, run, tmp_path_factory, monkeypatch) -> None:
-    """People have copied them into their programs."""
+    """The docstring examples of the previous release still work, because people have copied them into
+    their programs.
+    """
     found = examples(old_release.sources(old_release.PREVIOUS), f"replidict/{folder}/*.py")
     assert len(found) > 7
     for example in found:

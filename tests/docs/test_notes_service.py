@@ -109,8 +109,9 @@ async def kill_each(hosts: list[Host]) -> Counter[str]:
 
 
 def test_no_host_is_missed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """The example works, also under load: whichever host is killed, no user is greeted more often than the limit
-    allows, no login is lost, and the FastMCP server forgets no note."""
+    """The notes service works on three hosts under load. Whichever host is killed, no user is greeted more often than
+    the limit allows, no login is lost, and the FastMCP server forgets no note.
+    """
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with three_hosts("examples.notes_service:app") as hosts:
         tell(*hosts)

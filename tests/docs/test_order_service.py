@@ -27,6 +27,9 @@ def wait_until_paid(client, name):
 
 
 def test_an_order_is_placed_and_paid_once(client, caplog):
+    """Placing the same order twice reserves its stock and charges the card once. An order beyond the
+    stock is refused.
+    """
     caplog.set_level("INFO", order_service.log.name)
     for _ in range(2):
         assert client.put("/orders/a", json=PURCHASE).json()["total"] == "3.00"
@@ -39,6 +42,9 @@ def test_an_order_is_placed_and_paid_once(client, caplog):
 
 
 def test_a_failed_payment_is_listed_and_can_be_retried(client, monkeypatch):
+    """A payment that fails three times is listed, and succeeds when it is retried. Retrying it again, or with an
+    impossible number, is an error.
+    """
     client.put("/orders/a", json=PURCHASE | {"card": "0002"}).raise_for_status()
     wait_until(lambda: client.get("/failed-payments").json(), "the payment has failed")
     assert client.get("/failed-payments").json() == [

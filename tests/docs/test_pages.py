@@ -75,8 +75,9 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_the_pages_of_the_previous_release_still_run() -> None:
-    """People have copied these examples into their programs. They need a process of their own, because Django can be
-    configured only once."""
+    """The examples in the previous release's pages still work, because people have copied them into their programs.
+    They run in a process of their own, because Django can be configured only once.
+    """
     environment = os.environ | {"REPLIDICT_PAGES_OF": str(old_release.sources(old_release.PREVIOUS))}
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"{__file__}::test_python_blocks_run"]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
@@ -92,13 +93,17 @@ def test_wrong_output_is_noticed() -> None:
 
 
 def test_python_blocks_are_found() -> None:
-    """The pattern matches the blocks, so the other tests don't pass for lack of any."""
+    """`python_blocks` finds the examples of the README and the tutorial, so the other tests don't pass
+    for lack of any.
+    """
     assert len(python_blocks(README)) == 2
     assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
 def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each of the three processes prints what all write. If one is killed, the others carry on, and it catches up."""
+    """The README's cluster example works: each of its three processes prints what all have written, and one that is
+    killed catches up after a restart. The README's other examples then run in the same folder.
+    """
     monkeypatch.chdir(tmp_path)
     [program] = programs(README)
     for address, free in zip(re.findall(r"localhost:\d+", program), free_addresses(3), strict=True):
@@ -138,7 +143,9 @@ def test_the_blocks_of_the_readme_work_in_order_in_one_folder(tmp_path: Path, mo
 
 
 def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path) -> None:
-    """The test only changes the schedule from every night to every second."""
+    """The example in the guide to schedules runs its job and exits cleanly on SIGTERM. The test changes only its
+    schedule, from every night to every second.
+    """
     program = programs((ROOT / "docs/guides/schedules.md").read_text())[0].replace("0 3 * * *", "* * * * * *")
     with subprocess.Popen([sys.executable, "-uc", program], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -150,7 +157,7 @@ def test_the_program_with_a_schedule_runs_its_jobs_until_sigterm(tmp_path: Path)
 
 
 def test_the_first_screen_of_the_readme_has_what_people_come_for() -> None:
-    """Its first 70 lines have the commands to install, run, measure and test, and a replicated program."""
+    """The README's first 70 lines have the commands to install, run, measure and test, and a replicated program."""
     first_screen = "\n".join(README.splitlines()[:70])
     wanted = ["pip install", "make demo", "make bench", "make test", "peers=", "linearizable=True", "python node.py 2"]
     assert [each for each in wanted if each not in first_screen] == []

@@ -54,7 +54,9 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def test_the_page_of_the_package_has_no_relative_links() -> None:
-    """A package index shows the description without the project's files, so such links would be dead."""
+    """The package's description has only absolute links, because a package index shows it without the
+    project's files.
+    """
     description = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["readme"]["text"]
     assert [link for link in LINK.findall(description) if not link.startswith("https://")] == []
 

@@ -19,7 +19,9 @@ def single(tmp_path):
 
 
 def test_each_command_is_applied_once_although_the_leader_is_killed():
-    """Two nodes sell tickets meanwhile. Each buyer gets the ticket that all replicas record, also the restarted one."""
+    """Two nodes sell tickets while the leader is killed. Each buyer gets one ticket, and all replicas record the same
+    order, including the restarted one.
+    """
     with Cluster(timeout=60) as cluster, ThreadPoolExecutor(2) as threads:
         replicas = [Replica(d, f"node {i}", Tickets(), max_log=5) for i, d in enumerate(cluster)]
         leader = cluster.leader()
@@ -36,7 +38,7 @@ def test_each_command_is_applied_once_although_the_leader_is_killed():
 
 
 def test_the_log_stays_short(single):
-    """A new replica gets the deleted commands from the snapshot."""
+    """The log never has more than `max_log` commands, and a new replica gets the deleted ones from the snapshot."""
     replica = Replica(single, "old", Tickets(), max_log=3)
     for number in range(10):
         replica.execute(number)
@@ -45,7 +47,9 @@ def test_the_log_stays_short(single):
 
 
 def test_a_caller_gets_its_result_even_if_its_command_is_compacted_first(single, monkeypatch):
-    """Another replica deletes the command between its append and its application here."""
+    """`execute` returns its command's result even if another replica compacts the log before the command is applied
+    here.
+    """
     slow = Replica(single, "slow", Tickets())
     fast = Replica(single, "fast", Tickets(), max_log=1)
     catch_up = slow._catch_up
@@ -60,7 +64,9 @@ def test_a_caller_gets_its_result_even_if_its_command_is_compacted_first(single,
 
 
 def test_an_older_snapshot_never_replaces_a_newer_one(single):
-    """The commands between the two are gone already."""
+    """If a lagging replica compacts, it doesn't overwrite a newer snapshot, whose commands are already gone from the
+    log.
+    """
     slow = Replica(single, "slow", Tickets())
     fast = Replica(single, "fast", Tickets(), max_log=1)
     slow.execute("ann")
@@ -71,7 +77,7 @@ def test_an_older_snapshot_never_replaces_a_newer_one(single):
 
 
 def test_a_command_with_an_unknown_outcome_does_not_confuse_the_next(single):
-    """The next command returns its own result."""
+    """After a command has raised `OutcomeUnknown` but was applied, the next command returns its own result."""
     replica = Replica(single, "only", Tickets())
     replica.execute("ann")
     fail_next(single, OutcomeUnknown, applied=True)
@@ -89,7 +95,9 @@ class OneTicketEach(Tickets):
 
 @pytest.mark.parametrize("max_log", [1, 1000])
 def test_a_command_that_raises_fails_only_for_its_caller(single, max_log):
-    """Later commands are applied, and a new replica gets past it, whether it is in the log or in the snapshot."""
+    """If applying a command raises an error, only its caller gets that. Later commands are applied, and a new replica
+    gets past the failed one, whether it is in the log or in the snapshot.
+    """
     replica = Replica(single, "old", OneTicketEach(), max_log)
     replica.execute("ann")
     with pytest.raises(RuntimeError, match=r"applying 'ann' raised ValueError.*has a ticket"):
@@ -99,7 +107,9 @@ def test_a_command_that_raises_fails_only_for_its_caller(single, max_log):
 
 
 def test_a_replica_that_runs_out_of_memory_does_not_skip_the_command(single):
-    """The other replicas apply it, so skipping it would make this one differ."""
+    """If applying a command raises `MemoryError`, the replica applies it again later. The other replicas have applied
+    it, so skipping it would make this one differ.
+    """
     replica = Replica(single, "only", Tickets())
     with patch.object(Tickets, "apply", side_effect=MemoryError), pytest.raises(MemoryError):
         replica.execute("ann")
@@ -107,7 +117,7 @@ def test_a_replica_that_runs_out_of_memory_does_not_skip_the_command(single):
 
 
 def test_a_restore_that_has_failed_is_tried_again(single):
-    """Otherwise, the replica would go on without the commands in the snapshot."""
+    """If loading the snapshot fails, the next read loads it again, instead of going on without its commands."""
     old = Replica(single, "old", Tickets(), max_log=1)
     old.execute("ann")
     old.execute("bob")
@@ -118,5 +128,5 @@ def test_a_restore_that_has_failed_is_tried_again(single):
 
 
 def test_it_is_short():
-    """A reader can take it in at once."""
+    """The example has fewer than 100 lines, so that a reader can take it in at once."""
     assert len(Path(state_machine.__file__).read_text().splitlines()) < 100

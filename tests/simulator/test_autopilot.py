@@ -23,7 +23,9 @@ def test_every_disk_is_lost_in_turn():
 
 
 def test_a_leader_that_was_paused_forgets_nobody():
-    """The only voter stays the leader through a pause, in which its connections time out."""
+    """If the only voter is paused and cut off for longer than `forget_after`, it does not remove its standby when it
+    resumes.
+    """
     with new_cluster(1, 1, OPTIONS) as cluster:
         leader, _, (standby,) = scenarios.start(cluster, voter_count=1)
         before = members(cluster)
@@ -38,7 +40,9 @@ def test_a_leader_that_was_paused_forgets_nobody():
 
 
 def test_the_promotion_follows_the_demotion_at_once():
-    """In between, there are two voters, so the cluster would not survive another loss."""
+    """When a crashed voter is demoted, the standby is promoted within a quarter of a heartbeat. In between there are
+    only two voters, so the cluster would not survive another loss.
+    """
     with new_cluster(1, 3, OPTIONS) as cluster:
         _, (lost, _), (standby,) = scenarios.start(cluster)
         lost.crash()
@@ -49,7 +53,9 @@ def test_the_promotion_follows_the_demotion_at_once():
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(("stop_first", "same_address"), [(False, False), (True, False), (True, True)])
 def test_a_deploy_with_default_options(stop_first, same_address):
-    """The mutants' stories use a lease for reads. Here, all machines are replaced with the defaults."""
+    """With default options, a deploy can replace all machines, whether each old one stops before or after its successor
+    starts, and even if the successor has the same address.
+    """
     with new_cluster(2, 3, Options()) as cluster:
         vote_scenarios.deploy(cluster, stop_first=stop_first, same_address=same_address)
 
@@ -60,7 +66,9 @@ def test_all_voters_close_at_once():
 
 
 def test_a_closing_leader_does_not_leave_its_vote_to_a_leader_of_the_previous_release():
-    """That leader would not know that the voter is closing."""
+    """A closing leader gets its vote moved to the standby even if the other voters run the oldest supported release. As
+    the leader, one of those would not know that the voter is closing.
+    """
     with new_cluster(1, 3, OPTIONS) as cluster:
         closing, *others = cluster.machines.values()
         for machine in others:
@@ -73,10 +81,12 @@ def test_a_closing_leader_does_not_leave_its_vote_to_a_leader_of_the_previous_re
 
 
 def test_a_leader_knows_of_a_voter_that_was_closed_before_it_joined():
-    """In a fast deploy, leadership may pass to the new machines before there is a standby for that voter."""
+    """Two voters close, and a new node takes over one vote and the leadership. It knows that the other voter has
+    closed, and gives that vote to the next new node without waiting for `replace_after`.
+    """
     with new_cluster(1, 5, OPTIONS) as cluster:
-        _, (one, other, *_), _ = scenarios.start(cluster, standbys=0, voter_count=5)
-        vote_scenarios.close(cluster, one, other)
+        _, (first_closed, second_closed, *_), _ = scenarios.start(cluster, standbys=0, voter_count=5)
+        vote_scenarios.close(cluster, first_closed, second_closed)
         new = scenarios.join(cluster, "new:7000", voter_count=5)
         until(cluster, lambda: new.address in members(cluster).voters, "it takes one of the votes")
         scenarios.hand_over(cluster, new)
@@ -97,7 +107,9 @@ def test_a_member_that_flaps_at_random_causes_few_changes(seed):
 
 
 def test_a_preferred_standby_replaces_even_the_leader():
-    """The only voter must hand over to its successor, which then demotes it."""
+    """If a standby has a higher priority than the only voter, it becomes the only voter, although the other is the
+    leader.
+    """
     with new_cluster(1, 1, OPTIONS) as cluster:
         scenarios.start(cluster, standbys=0, voter_count=1, replace_after=3)
         preferred = scenarios.join(cluster, "preferred:7000", voter_count=1, priority=2)
@@ -105,7 +117,9 @@ def test_a_preferred_standby_replaces_even_the_leader():
 
 
 def test_standbys_cause_no_extra_full_steps():
-    """A learner that is about to be promoted makes each acknowledgement a full step. A standby must not."""
+    """With a standby in the cluster, the leader's full steps depend on the heartbeats, not on the number of writes. (A
+    learner that awaits promotion causes a full step with each acknowledgement.)
+    """
     with new_cluster(1, 3, OPTIONS) as cluster:
         first, _, _ = scenarios.start(cluster)
         engine = first.node.engine
@@ -121,7 +135,9 @@ def test_standbys_cause_no_extra_full_steps():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_overlapping_outages_evict_no_live_member(seed):
-    """Afterwards, all five nodes are members again with their own disks, and at least three of them vote."""
+    """After ten random, overlapping outages, all five nodes are members again with their original disks, at least three
+    of them vote, and each can write.
+    """
     rng = random.Random(seed)
     with new_cluster(seed, 3, OPTIONS) as cluster:
         scenarios.start(cluster, standbys=2)

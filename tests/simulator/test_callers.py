@@ -187,8 +187,9 @@ class Callers:
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_callers_that_misbehave_harm_nobody(seed):
-    """No caller gets an undocumented error, no lock outlives the deadlines of its transactions, and nothing is leaked.
-    Each third seed also has network faults."""
+    """While the bodies of transactions, locks and workers hang, raise or are cancelled, no caller gets an undocumented
+    error, no lock outlives its transactions' deadlines, and nothing is leaked. Every third seed adds network faults.
+    """
     faults = ("partition", "slow network") if seed % 3 == 2 else ()
     callers = Callers(bool(faults))
     simulate(callers.program, seed=seed, seconds=CALLING + HANG, faults=faults, check=callers.check)

@@ -35,7 +35,9 @@ def hanging():
 
 @pytest.mark.parametrize("silently", [False, True])
 def test_a_node_that_is_restarted_during_a_hang_waits_for_its_end(hanging, silently):
-    """The disk already has what the node wrote after the hang, such as the expiry of a key."""
+    """A node that is restarted while its disk hangs takes its first step only after the hang. The simulated disk
+    already has what the node wrote later, such as the expiry of a key.
+    """
     cluster = hanging.cluster
     end = cluster.loop.now + HANG
     hanging.crash(silently=silently)
@@ -55,7 +57,7 @@ def test_a_change_of_the_rate_during_a_hang_does_not_move_the_clock(hanging):
 
 
 def test_a_program_sees_a_write_only_after_the_hang():
-    """Neither the answer nor a plain read may show the write while its commit hangs."""
+    """While a commit hangs on the disk, the write is neither answered nor visible to a plain read."""
     seen_after = []
 
     async def program(d, node, random):
@@ -77,7 +79,9 @@ def test_a_program_sees_a_write_only_after_the_hang():
 
 
 def test_no_clock_goes_back_and_no_key_expires_early(monkeypatch):
-    """Checks every reading of a clock, while disks hang, machines crash and clocks change their rates."""
+    """While disks hang, machines crash and clock rates change, no reading of a machine's clock is lower than the
+    previous one, and no key expires before its TTL, apart from clock drift.
+    """
     ttl = 1.0
     keys = count()
     latest = {}

@@ -77,8 +77,9 @@ def inject(cluster, machine, fault, clients):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_failover_costs_nothing(seed):
-    """Besides the usual checks, no call fails, locks are kept, and watches go on, with every kind of copy. A majority
-    can always be reached, but only through another node."""
+    """Nodes are killed, paused and partitioned, while a majority stays reachable through another node. For connected
+    processes with every kind of copy, no call fails, locks are kept, and watches continue.
+    """
     rng = random.Random(seed)
     nodes = (3, 5)[seed % 2]
     short_log = seed % 3 == 2
@@ -121,16 +122,18 @@ def test_a_failover_costs_nothing(seed):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", [2, 8])
 def test_promises_under_all_faults(seed):
-    """Whatever happens to the cluster and its members, and with every kind of copy: linearizability, each write once,
-    one holder for a lock, watches without gaps, and one order of copied and uncopied keys."""
+    """Under all faults, connected processes get linearizable results, each write is applied once, a lock has one
+    holder, watches have no gaps, and copied and uncopied keys change in one order.
+    """
     result = simulate(seed, connected=True, seconds=30)
     assert result.violation is None, show(result, 100)
     assert result.counts["writes"] and result.counts["queries"] and result.counts["watched"]
 
 
 def test_reports_that_have_waited_do_not_look_fresh():
-    """After a pause, a process finds old answers in its buffer. They make neither its copy look fresh, nor its ttls
-    look longer."""
+    """After a pause of 20 seconds, a process finds old reports from its node in its buffer. They neither make its copy
+    count as fresh, nor set its cluster clock back.
+    """
     with started() as (cluster, listeners):
         first = a_leader(cluster)
         process = connected(listeners, first.address)
@@ -167,7 +170,9 @@ def test_a_node_that_is_behind_does_not_take_the_copy_back():
 
 
 def test_a_distant_majority_beats_a_nearby_node_without_a_leader():
-    """The nearby node answers first every time, but that doesn't keep the process from reaching the others."""
+    """A process leaves a nearby node that has no leader for a distant one that has, although the nearby node always
+    answers first.
+    """
     with started() as (cluster, listeners):
         nearby, *distant = cluster.machines.values()
         process = connected(listeners, nearby.address)
@@ -214,7 +219,9 @@ def test_a_node_without_processes_does_no_work_for_them():
 
 
 def test_the_first_process_of_a_node_gets_a_current_status():
-    """It may introduce itself before the node has made one, or while the node only has one from long ago."""
+    """The first process that connects to a node gets a current status, both if the node has never made one (first
+    round) and if it only has one from before the last write (second round).
+    """
     with started() as (cluster, listeners):
         first = a_leader(cluster)
         for number in range(2):
@@ -232,7 +239,9 @@ def test_the_first_process_of_a_node_gets_a_current_status():
 
 
 def test_a_reused_address_does_not_stop_a_process(monkeypatch):
-    """A node of another cluster is skipped, as long as a member of the right one can be reached."""
+    """A connected process skips a node of another cluster at a member's address, and goes on waiting for its own. It
+    stops only when the address that it was given leads to another cluster.
+    """
     identity = connected_processes.cluster_identity
     with started() as (cluster, listeners):
         one, two, three = cluster.machines.values()
@@ -253,7 +262,9 @@ def test_a_reused_address_does_not_stop_a_process(monkeypatch):
 
 
 def test_processes_spread_over_the_members():
-    """They do so at the start, although all have the same list, and again after a failover."""
+    """Sixty processes with the same list of addresses spread over all three members. When one member crashes, its
+    processes spread over the other two.
+    """
     with started() as (cluster, listeners):
         processes = [ConnectedProcess(listeners, f"c{number}", list(cluster.machines)) for number in range(60)]
         wait(cluster, 0.5)
@@ -266,7 +277,9 @@ def test_processes_spread_over_the_members():
 
 
 def test_a_write_before_the_first_state_opens_one_session():
-    """A second one would never be closed."""
+    """A write that is submitted before the process has received its copy opens only one session. A second one would
+    never be closed.
+    """
     with started() as (cluster, listeners):
         first = a_leader(cluster)
         process = ConnectedProcess(listeners, "client", [first.address])
@@ -277,7 +290,9 @@ def test_a_write_before_the_first_state_opens_one_session():
 
 
 def test_a_name_stands_for_all_its_machines():
-    """Machines that are switched off cost a moment each, as they do in a list."""
+    """If one host name resolves to five machines, of which two are switched off, all processes still
+    connect quickly.
+    """
     with started(nodes=5) as (cluster, listeners):
         listeners.names["dict:7000"] = list(cluster.machines)
         for machine in [each for each in cluster.machines.values() if each is not leader(cluster)][:2]:
@@ -287,6 +302,7 @@ def test_a_name_stands_for_all_its_machines():
 
 
 def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch):
+    """If no node is up to date, a new process gets an old copy after `SEARCH_FOR` seconds, and logs one warning."""
     lines = []
     monkeypatch.setattr(LogThrottle, "log", lambda self, key, now, text, *_, **__: lines.append(text))
     with started() as (cluster, listeners):
@@ -302,7 +318,9 @@ def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch)
 
 
 def test_a_long_heartbeat_interval_is_no_lag():
-    """The copy of a follower always looks old then, but no process leaves it."""
+    """With a heartbeat of four seconds, a follower's copy always looks old, but a process stays connected to it. If the
+    process is moved to another node, it returns.
+    """
     with new_cluster(1, 3, Options(heartbeat=4.0, election_timeout=20.0)) as cluster:
         listeners = Listeners(cluster)
         cluster.start()
@@ -326,7 +344,7 @@ def a_follower(cluster):
     return next(each for each in cluster.machines.values() if each is not leader(cluster))
 
 
-def sent_away(cluster, listeners):
+def process_after_failover(cluster, listeners):
     """Return a process whose only given node has just been restarted, and that node."""
     home = a_follower(cluster)
     process = connected(listeners, home.address)
@@ -365,10 +383,12 @@ def test_returning_to_a_restarted_node_costs_nothing():
 
 @pytest.mark.parametrize("flaw", ["another cluster", "far behind", "slow"])
 def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
-    """Its calls are not interrupted even once."""
+    """A process doesn't return to its original node if that belongs to another cluster, is far behind or is slow. It
+    keeps its current connection.
+    """
     identity = connected_processes.cluster_identity
     with started() as (cluster, listeners):
-        process, home = sent_away(cluster, listeners)
+        process, home = process_after_failover(cluster, listeners)
         if flaw == "another cluster":
             monkeypatch.setattr(
                 connected_processes, "cluster_identity", lambda node: "other" if node is home.node else identity(node)
@@ -385,9 +405,11 @@ def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
 
 @pytest.mark.parametrize("what", ["large write", "change of the members"])
 def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
+    """A process returns to its original node only after its large write or its membership change has finished."""
+    # So the request for a change is never answered.
     monkeypatch.setattr(connected_processes.ConnectedProcesses, "_serve", lambda *arguments: None)
     with started() as (cluster, listeners):
-        process, home = sent_away(cluster, listeners)
+        process, home = process_after_failover(cluster, listeners)
         link = process.link
         if what == "large write":
             cluster.network.bandwidth[process.name, link.address] = 20_000
@@ -401,7 +423,9 @@ def test_a_return_waits_for_what_it_would_interrupt(monkeypatch, what):
 
 
 def test_a_process_returns_to_a_name_that_has_moved():
-    """The given name now stands for another machine."""
+    """If the host name that a process was given resolves to another machine later, the process moves to
+    that machine.
+    """
     with started() as (cluster, listeners):
         home = a_follower(cluster)
         listeners.names["near:7000"] = [home.address]
@@ -429,7 +453,9 @@ def test_an_idle_process_keeps_its_session():
 
 
 def test_a_process_writes_although_its_wall_clock_has_nothing_but_gaps():
-    """That is how it looks if the process is paused all the time, or if a test's clock ticks with each reading."""
+    """A process can still write if its wall clock jumps by a minute with every reading, as it does if the process is
+    paused all the time.
+    """
     with started() as (cluster, listeners):
         process = connected(listeners, a_leader(cluster).address)
         process.link._eras._wall_clock = count(step=60).__next__

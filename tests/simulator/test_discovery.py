@@ -1,4 +1,4 @@
-"""Nodes with `discover=` found one cluster and look after it, whatever goes wrong. Each rule of founding is needed."""
+"""Nodes with `discover=` create one cluster and maintain it, whatever goes wrong. Each bootstrap rule is needed."""
 
 from __future__ import annotations
 
@@ -18,12 +18,18 @@ SEEDS = 1000
 
 @pytest.mark.slow
 def test_lists_that_overlap_never_found_two_clusters():
+    """Over 200 seeds with faults, nodes whose address lists overlap never create two clusters. `simulate` raises if
+    they do, and the assertion checks that the seeds cover the interesting cases.
+    """
     counts = sum((simulate(seed, engine=False) for seed in range(200)), Counter())
     assert all(counts[what] for what in ("wiped disks", "duplicated addresses", "seeds with several clusters"))
 
 
 @pytest.mark.slow
 def test_a_cluster_founds_itself_and_loses_no_write():
+    """Under faults, nodes with `discover=` create a cluster and lose no acknowledged write. `simulate` raises
+    otherwise, and the assertion checks that the seeds cover the interesting cases.
+    """
     counts = sum((simulate(seed) for seed in range(15)), Counter())
     assert all(counts[what] for what in ("founded under faults", "wiped disks", "acknowledged writes"))
 
@@ -31,6 +37,7 @@ def test_a_cluster_founds_itself_and_loses_no_write():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FOUNDING_MUTANTS)
 def test_the_simulator_finds_a_mutant(name, monkeypatch):
+    """If one rule for creating a cluster is removed, the simulator finds a violation within `SEEDS` seeds."""
     for owner, attribute, replacement in FOUNDING_MUTANTS[name]():
         monkeypatch.setattr(owner, attribute, replacement)
     with pytest.raises(Violation):

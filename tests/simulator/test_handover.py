@@ -34,7 +34,7 @@ def started(priorities=(1, 1, 1)):
         yield cluster, machines
 
 
-def compute(machine, when=lambda node: True):
+def keep_gil_busy(machine, when=lambda node: True):
     """Let a thread compute in the machine's program while `when` is true: each step waits 5 ms for the GIL."""
 
     def wait(node):
@@ -69,9 +69,13 @@ def others(machines, *excluded):
     return [machine for machine in machines if machine not in excluded]
 
 
-@pytest.mark.parametrize(("slow_down", "why"), [(compute, "keep the GIL for 5 ms"), (slow_disk, "its disk takes")])
+@pytest.mark.parametrize(
+    ("slow_down", "why"), [(keep_gil_busy, "keep the GIL for 5 ms"), (slow_disk, "its disk takes")]
+)
 def test_a_slow_leader_hands_over(slow_down, why, caplog):
-    """Ten seconds later, writes on the other members take at most twice their usual time, and the log says why."""
+    """Within ten seconds, a leader with a busy program or a slow disk hands over, and logs why. Writes then take at
+    most twice their usual time.
+    """
     with started() as (cluster, machines):
         first = a_leader(cluster)
         writer = others(machines, first)[0]
@@ -85,7 +89,7 @@ def test_a_slow_leader_hands_over(slow_down, why, caplog):
 
 
 def test_a_short_hiccup_moves_nothing():
-    """That holds even if the slow commits were the last ones, so that they remain the most recent."""
+    """A few slow commits cause no change of leader, even if no faster commits follow them."""
     with started() as (cluster, _):
         first = a_leader(cluster)
         before = term(cluster)
@@ -100,8 +104,9 @@ def test_a_short_hiccup_moves_nothing():
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(("writers", "slowness", "stays"), [(4, 12, True), (4, 100, False), (1, 12, False)])
 def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers, slowness, stays):
-    """An overloaded leader writes more at once than its followers, and so would its successor. A single write is
-    equally large on all members."""
+    """A somewhat slower leader stays if its commits combine the large writes of several members, because any successor
+    would have the same load. It hands over if it is far slower, or if each commit is a single write.
+    """
     with started([1] * 5) as (cluster, machines):
         first = a_leader(cluster)
         first.slowness = slowness
@@ -113,7 +118,9 @@ def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers,
 
 
 def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
-    """Under a steady load, a disk that takes ten times as long also has ten times as much to write in each commit."""
+    """Under a steady load, a leader whose disk is ten times slower hands over, although its commits are also ten times
+    larger.
+    """
     with started() as (cluster, machines), caplog.at_level("WARNING", "replidict"):
         first = a_leader(cluster)
         for machine in others(machines, first):
@@ -129,29 +136,29 @@ def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
 
 @pytest.mark.slow
 def test_equally_slow_members_stay():
-    """Ten minutes in which all programs are busy cause no transfer."""
+    """If the programs on all members are equally busy, leadership doesn't move in ten minutes."""
     with started() as (cluster, machines):
         before = term(cluster)
         for machine in machines:
-            compute(machine)
+            keep_gil_busy(machine)
         write_times(cluster, machines[0], 600, pause=2)
         assert term(cluster) == before
 
 
 @pytest.mark.slow
 def test_a_load_that_follows_the_leader_moves_it_seldom():
-    """Ten minutes cause only a handful of transfers."""
+    """If whichever member leads has a busy program, leadership moves only two to five times in ten minutes."""
     with started() as (cluster, machines):
         before = term(cluster)
         for machine in machines:
-            compute(machine, lambda node: node.engine.state.is_leader)
+            keep_gil_busy(machine, lambda node: node.engine.state.is_leader)
         write_times(cluster, machines[0], 600, pause=2)
         assert 2 <= term(cluster) - before <= 5
 
 
 @pytest.mark.parametrize("best", range(3))
 def test_the_highest_priority_leads(best):
-    """It also takes over again after a restart."""
+    """The member with the highest priority becomes the leader, takes over again after a restart, and then stays."""
     with started([5 if number == best else 1 for number in range(3)]) as (cluster, machines):
         until(cluster, lambda: leader(cluster) is machines[best], "the highest priority leads")
         machines[best].crash()
@@ -164,15 +171,17 @@ def test_the_highest_priority_leads(best):
 
 
 def test_speed_beats_priority():
-    """The preferred node gets leadership back only when it is fast again."""
+    """The member with the highest priority hands over while its program is busy, and leads again only
+    once it is fast.
+    """
     with started([5, 1, 1]) as (cluster, (preferred, *_)):
         until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
-        compute(preferred)
+        keep_gil_busy(preferred)
         until(cluster, lambda: leader(cluster) not in (None, preferred), "it hands over")
         before = term(cluster)
         cluster.loop.run_until(cluster.loop.now + REST + 15)
         assert term(cluster) == before
-        compute(preferred, lambda node: False)
+        keep_gil_busy(preferred, lambda node: False)
         until(cluster, lambda: leader(cluster) is preferred, "it leads again")
 
 
@@ -180,7 +189,7 @@ def test_priority_0_beats_speed():
     """A tie-breaker hands over even to a slow node, and doesn't get leadership back."""
     with started([0, 1, 1]) as (cluster, (tie_breaker, *rest)):
         for machine in rest:
-            compute(machine)
+            keep_gil_busy(machine)
         until(cluster, lambda: leader(cluster) in rest, "another node leads")
         first = a_leader(cluster)
         change(first, TransferTo(tie_breaker.address))
@@ -192,7 +201,9 @@ def test_priority_0_beats_speed():
 
 
 def test_a_node_rests_after_a_requested_transfer():
-    """Despite its priority, it gets no automatic transfer for a minute, and for two after the next request."""
+    """After a requested transfer, the member with the highest priority doesn't get leadership back for `REST` seconds,
+    and for twice as long after a second request.
+    """
     with started([5, 1, 1]) as (cluster, (preferred, *_)):
         for rest in (REST, 2 * REST):
             until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
@@ -207,7 +218,9 @@ def test_a_node_rests_after_a_requested_transfer():
 
 @pytest.mark.slow
 def test_a_preferred_node_that_pauses_again_and_again_seldom_leads():
-    """Each of its pauses as the leader costs an election. After the first one, it takes over again as usual."""
+    """A preferred member that pauses every ten seconds takes over again after its first pause, but leads in only three
+    or four of 30 rounds. Each of its pauses as the leader costs an election.
+    """
     with started([5, 1, 1]) as (cluster, (preferred, *_)):
         until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
         led = []
@@ -221,7 +234,9 @@ def test_a_preferred_node_that_pauses_again_and_again_seldom_leads():
 
 
 def test_a_node_that_lost_leadership_twice_still_relieves_a_tie_breaker():
-    """It only loses its preference."""
+    """A member that has repeatedly lost leadership by pausing still takes over from a tie-breaker
+    (priority 0) at once.
+    """
     with started([5, 0, 0]) as (cluster, (preferred, *_)):
         for _ in range(3):
             until(cluster, lambda: leader(cluster) is preferred, "the tie-breaker hands over", 3)
@@ -252,6 +267,6 @@ def test_an_unfit_node_is_never_chosen(spoil):
         first = a_leader(cluster)
         before = term(cluster)
         spoil(cluster, *others(machines, first))
-        compute(first)
+        keep_gil_busy(first)
         assert max(write_times(cluster, first, 15)) < 0.2, "no attempt holds up writes"
         assert leader(cluster) is first and first.node.engine.state.term == before

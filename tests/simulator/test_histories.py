@@ -24,7 +24,8 @@ def replaced(replacements: Replacements) -> Iterator[None]:
         yield
 
 
-def tell(steps: str) -> None:
+def run_story(steps: str) -> None:
+    """Run a sequence of steps. This raises `Violation` if an invariant breaks."""
     with told(steps, Search()):
         pass
 
@@ -41,7 +42,9 @@ def tell(steps: str) -> None:
     ids=["one lost disk", "remounts", "events", "five founders"],
 )
 def test_histories_never_mix(search: Search) -> None:
-    """No story breaks an invariant. `python -m tests.simulator.histories` tries longer ones."""
+    """No short sequence of starts, stops and wiped disks breaks an invariant. `python -m tests.simulator.histories`
+    tries longer ones.
+    """
     stories, failures = run_search(search)
     assert stories > 20
     assert not failures
@@ -50,9 +53,9 @@ def test_histories_never_mix(search: Search) -> None:
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ROSTER_MUTANTS)
 def test_each_rule_is_needed(name: str) -> None:
-    """The rule's story ends well with it, and breaks an invariant without it."""
+    """Each rule has a scenario that passes with the rule, and breaks an invariant without it."""
     story, remove, has_old_leaders = ROSTER_MUTANTS[name]
     with replaced(old_leaders() if has_old_leaders else iter(())):
-        tell(story)
+        run_story(story)
         with replaced(remove()), pytest.raises(Violation, match="|".join(INVARIANTS)):
-            tell(story)
+            run_story(story)

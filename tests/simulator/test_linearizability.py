@@ -127,15 +127,16 @@ def test_undecided() -> None:
 
 
 def test_initial_content() -> None:
-    """The initial content need not be empty."""
+    """`check` judges a history against the given `initial` content of the dict."""
     assert check([op(1, 0, 1, "get", 7)], initial={"x": 7, "y": 1}).ok
     assert check([op(1, 0, 1, "snapshot", {"x": 7})], initial={"x": 7}).ok
     assert not check([op(1, 0, 1, "get", 7)], initial={"y": 7}).ok
 
 
 def test_refused() -> None:
-    """Histories that the checker can't judge are refused: unknown kinds, None as a value, and operations on all keys in
-    a check by key."""
+    """Histories that the checker can't judge are refused: an unknown kind of operation, a return before its call, None
+    as a value, and an operation on all keys in a check by key.
+    """
     with pytest.raises(ValueError, match="of unknown kind"):
         op(1, 0, 1, "frobnicate", None)
     with pytest.raises(ValueError, match="before it is called"):

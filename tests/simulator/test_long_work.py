@@ -21,8 +21,8 @@ SECONDS_PER_PIECE = 0.05
 
 
 def write(cluster, machine, operation):
-    machine.node.proposals.submit(made := Write(operation, 100, lambda: None))
-    until(cluster, lambda: made.answered, "a write", 60)
+    machine.node.proposals.submit(pending := Write(operation, 100, lambda: None))
+    until(cluster, lambda: pending.answered, "a write", 60)
 
 
 def elections_during_a_slow_clear(monkeypatch, shows_life):
@@ -49,14 +49,15 @@ def elections_during_a_slow_clear(monkeypatch, shows_life):
 
 @pytest.mark.parametrize("shows_life", [True, False])
 def test_busy_members_keep_their_leader(monkeypatch, shows_life):
-    """The leader is busy first, and then the followers. Without their signs of life, the same work costs a term."""
+    """Applying one entry takes several election timeouts, first on the leader and then on the followers. There is no
+    election if the nodes call `keep_alive` meanwhile, and there is one if they don't.
+    """
     elections = copy_context().run(elections_during_a_slow_clear, monkeypatch, shows_life)
     assert (elections == 0) == shows_life
 
 
 def test_short_work_does_not_delay_a_failover():
-    """Each step has a loop that is paced, but ends at once. The nodes read their messages in between, so they know that
-    nobody answers."""
+    """If the leader is cut off, it steps down and is replaced within seconds, even if every step calls `keep_alive`."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         first = a_leader(cluster)

@@ -15,7 +15,9 @@ SEEDS = 100
 
 
 def test_members_move_under_faults_and_lose_no_write():
-    """At least five seeds run, and more until each kind of move has happened."""
+    """No acknowledged write is lost while members change their addresses under faults. At least five seeds run, and
+    more until each kind of move has happened.
+    """
     unseen = {"swaps", "moves of all", "addresses taken", "clones", "acknowledged writes"}
     for seed in range(SEEDS):
         unseen -= {what for what, count in simulate(seed).items() if count}
@@ -26,6 +28,7 @@ def test_members_move_under_faults_and_lose_no_write():
 
 @pytest.mark.parametrize("name", BY_SEEDS)
 def test_the_simulator_finds_a_mutant(name, monkeypatch):
+    """If one rule about addresses is removed, the simulator finds a violation within `SEEDS` seeds."""
     for owner, attribute, replacement in BY_SEEDS[name]():
         monkeypatch.setattr(owner, attribute, replacement)
     with pytest.raises(Violation):

@@ -86,7 +86,9 @@ class Shop:
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(2))
 def test_each_order_is_done_once_or_fails_after_max_attempts(tmp_path, seed):
-    """Transactions are aborted or conflict, and some jobs raise errors or kill their worker."""
+    """Each order is fulfilled once, or its job fails after `MAX_ATTEMPTS`, although machines are killed, transactions
+    abort or conflict, and some jobs raise errors or kill their worker.
+    """
     world = World(seed, [f"n{number}:7000" for number in range(3)], Options(), tmp_path, keep_trace=200)
     gc.disable()  # collecting a job gives it back, which would make the run depend on more than its seed
     try:

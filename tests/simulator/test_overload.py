@@ -56,6 +56,7 @@ def burst(cluster, copy, writes):
 
 
 def flood(cluster, copies, factor, seconds, outcomes):
+    """Offer `factor` times the cluster's capacity for `seconds`, spread over these copies."""
     for _ in range(10 * seconds):
         for number in range(factor * CAPACITY // 10):
             offer(cluster, copies[number % len(copies)], outcomes)
@@ -65,8 +66,10 @@ def flood(cluster, copies, factor, seconds, outcomes):
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(("factor", "programs"), [(2, 0), (10, 0), (2, 8), (10, 8)])
 def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
-    """The rest fails as overloaded. Locks, the leader and a quiet program are unaffected, and the backlog is gone
-    within the timeout. Without connected programs, the flood comes from the leader's own process."""
+    """Under a flood of writes, the cluster keeps confirming at least 80 % of its capacity, and the rest fail as
+    overloaded. Locks, the leader and a quiet program are unaffected, and the backlog is gone within the timeout. With
+    `programs=0`, the flood comes from the leader's own process.
+    """
     with limited() as (cluster, listeners, leader):
         quiet, *others = (connected(listeners, leader.address, f"client {n}", copy=()) for n in range(programs + 1))
         copies = [each.copy for each in others] or [leader.node]
@@ -93,7 +96,9 @@ def test_a_flood_is_confirmed_at_the_capacity(factor, programs):
 
 
 def test_a_lock_is_kept_although_its_request_has_waited_longer_than_its_ttl():
-    """A lease counts from when its request leaves the queue, and its renewals overtake the flood."""
+    """Under a flood, a lock is granted and kept although its request was queued for longer than its TTL. The lease
+    counts from when the request is sent, and renewals overtake the queue.
+    """
     with limited() as (cluster, _, leader):
         flood(cluster, [leader.node], 3, 4, [])
         request = leader.node.locks.request(spec := LockSpec("lock", 2.0, False, 0, ""), lambda: None)
@@ -106,7 +111,9 @@ FINISH = cmd.FinishJob(encode_key("job"), 1)
 
 
 def test_the_end_of_a_job_is_not_shed():
-    """Its timeout is shorter than that of the writes ahead of it. It stays queued even if its caller gives up."""
+    """Under a flood, writes that end a job are all applied, although their timeout is too short for the queue ahead of
+    them, and even if the caller gives up.
+    """
     endings = [FINISH, cmd.GiveBackJob(1, 0), cmd.EndAttempt(1, 0, "why", True, True), cmd.Transact([], [FINISH])]
     with limited() as (cluster, _, leader):
         flood(cluster, [leader.node], 3, 4, [])
@@ -138,7 +145,7 @@ def test_a_stall_is_no_overload():
 
 
 def test_a_distant_cluster_gets_large_batches():
-    """A long round trip is not mistaken for congestion."""
+    """A round trip of 0.4 seconds is not mistaken for congestion: all of 300 writes per second are confirmed."""
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
         program = connected(listeners, leader.address, copy=())
@@ -151,7 +158,9 @@ def test_a_distant_cluster_gets_large_batches():
 
 @pytest.mark.parametrize(("round_trip", "writes"), [(0.7, 500), (1.2, 50)])
 def test_the_first_burst_to_a_distant_cluster_is_confirmed(round_trip, writes):
-    """Batches reach their size within the few round trips that the timeout allows."""
+    """A program's first burst of writes to a distant cluster is confirmed completely, because its batches grow within
+    the few round trips that the timeout allows.
+    """
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
         program = connected(listeners, leader.address, copy=())
@@ -163,7 +172,9 @@ def test_the_first_burst_to_a_distant_cluster_is_confirmed(round_trip, writes):
 
 @pytest.mark.parametrize("writes", [450, 1000])
 def test_a_burst_may_use_nearly_all_of_its_timeout(writes):
-    """No later write would gain from dropping it early. What doesn't fit is still refused unsent."""
+    """Of a single burst, at least 450 writes are confirmed, out of the 500 that fit into the timeout. Any others are
+    refused before they are sent, so no outcome is unknown.
+    """
     with limited() as (cluster, _, leader):
         outcomes = burst(cluster, leader.node, writes)
         wait(cluster, TIMEOUT + 1)
@@ -172,7 +183,9 @@ def test_a_burst_may_use_nearly_all_of_its_timeout(writes):
 
 @pytest.mark.parametrize("round_trip", [0.9, 1.3])
 def test_a_cluster_that_becomes_slow_keeps_its_throughput(round_trip):
-    """Batches grow again, even in steps that are smaller than one write."""
+    """If the round trip suddenly grows to about a second, batches grow again, and all of 50 writes per second are
+    confirmed.
+    """
     with new_cluster(1, 3, Options()) as cluster:
         listeners, leader, _ = started(cluster)
         program = connected(listeners, leader.address, copy=())

@@ -16,8 +16,9 @@ pytestmark = pytest.mark.simulated
 
 @pytest.mark.slow
 def test_mistakes_are_forgiven() -> None:
-    """Whatever lists the machines are started with, no cluster is founded beside a member that has answered, and the
-    correct list leads to a leader."""
+    """Whatever `peers=` lists the machines are started with, no second cluster is created beside a member that has
+    answered, and the correct list leads to a leader.
+    """
     for seed in range(12):
         with new_site(seed) as site:
             run_seed(site)
@@ -26,7 +27,9 @@ def test_mistakes_are_forgiven() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LIST_MUTANTS)
 def test_each_condition_is_needed(name: str) -> None:
-    """The condition's story ends well with it, and with a second cluster or a stalled one without it."""
+    """Each condition has a scenario that passes with the condition. Without it, the scenario ends with a second cluster
+    or a stalled one.
+    """
     story, remove = LIST_MUTANTS[name]
     with new_site() as site:
         story(site)

@@ -23,19 +23,21 @@ pytestmark = pytest.mark.simulated
 
 @pytest.mark.slow
 def test_repairs_under_faults_lose_no_write():
-    """One of three disks is damaged, or two of five."""
+    """While one of three disks is damaged, or two of five, repairs lose no write. `simulate` raises otherwise, and the
+    assertion checks that the seeds cover the interesting cases.
+    """
     counts = sum((simulate(seed) for seed in range(4)), Counter())
     assert all(counts[what] for what in ("repairs crashed", "leaders crashed", "snapshots", "acknowledged writes"))
 
 
 def test_a_repair_continues_after_a_crash_at_every_step():
-    """The process dies before each change to a file in turn."""
+    """A repair completes even if the process crashes before any one of its changes to a file."""
     for step in count(1):
         with new_cluster(step, 3, Options()) as cluster:
             _, (other, _) = start(cluster)
             if not scenarios.repaired(cluster, other, crash_at=step).crashes:
                 break
-    assert step > len(NODE_FILES)
+    assert step > len(NODE_FILES)  # at least one crash for each file was tried
 
 
 @pytest.mark.parametrize(
@@ -48,14 +50,15 @@ def test_a_repair_continues_after_a_crash_at_every_step():
     ],
 )
 def test_a_member_that_was_away_finds_its_cluster(scenario, voters):
-    """All the members that it can reach were replaced in the meantime."""
+    """A member rejoins its cluster after an absence in which all members that it can reach were replaced."""
     with new_cluster(0, voters, Options()) as cluster:
         scenario(cluster)
 
 
 def test_the_origin_of_a_cluster_never_changes(monkeypatch):
-    """A new leader raises the level before it has applied its predecessor's entry. With a second origin, a member that
-    had applied only the first would take a snapshot for that of another cluster."""
+    """If a new leader raises the feature level before it has applied its predecessor's `RaiseLevel`, the first origin
+    stays. With a second origin, a member could mistake a snapshot for that of another cluster.
+    """
     lead = Elections._lead
 
     def inherit_an_entry(self):

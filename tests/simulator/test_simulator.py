@@ -36,8 +36,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
-    """All invariants hold while machines crash and pause, disks fail, networks split, clocks drift and members
-    change. Even the slowest machine runs two seeds: one with aimed faults, and one without."""
+    """All invariants hold for random seeds, while machines crash and pause, disks fail, networks split, clocks drift
+    and members change. At least two seeds run: one with faults aimed at critical moments, and one without.
+    """
     with capsys.disabled():
         print(f"\nrandom seeds from {FIRST_SEED} on; again: python -m tests.simulator --start {FIRST_SEED}")
     began = time.monotonic()
@@ -52,11 +53,13 @@ def test_no_seed_breaks_a_promise(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_the_seed_says_whether_members_change_and_faults_are_aimed() -> None:
+    """Seeds 0, 1, 2 and 5 give all four combinations of membership changes and aimed faults."""
     results = [simulate(seed, nodes=3, aimed=None, seconds=0) for seed in (0, 1, 2, 5)]
     assert len({(result.changing, result.aimed) for result in results}) == 4
 
 
 def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Within 20 seeds, the simulator injects a fault during a snapshot, an election and a membership change."""
     monkeypatch.setattr(aimed_faults, "CHANCE", 1.0)
     missed = {"aimed at a snapshot", "aimed at an election", "aimed at a change of the members"}
     for seed in range(2, 22):
@@ -69,6 +72,7 @@ def test_faults_are_aimed_at_each_event(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_the_printed_command_replays_a_run(capsys: pytest.CaptureFixture[str]) -> None:
+    """The command that is printed for a run reproduces exactly the same trace."""
     result = simulate(2, aimed=True, seconds=1, keep_trace=None)
     arguments = show(result, 1).split("again: python -m tests.simulator ")[1].split()
     assert main([*arguments, "--jobs", "1", "--whole-trace"]) == 0
@@ -95,7 +99,9 @@ def test_without_power_only_silence_tells() -> None:
 
 
 def test_a_disk_that_hangs_at_the_start_delays_the_first_step() -> None:
-    """A lone voter commits entries as it starts. Its clock must not go back afterwards, or keys would expire early."""
+    """If a lone voter's disk hangs while it commits entries at startup, its first step comes after the hang. Otherwise
+    its clock would go back, and keys would expire early.
+    """
     with new_cluster(1, 1, Options()) as cluster:
         cluster.start()
         machine = a_leader(cluster)
@@ -143,28 +149,39 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
     before its log has been corrected (4.1)."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        away = a_leader(cluster)
-        assert away.node is not None
-        mine = away.node.engine
+        old_leader = a_leader(cluster)
+        assert old_leader.node is not None
+        old_engine = old_leader.node.engine
+        # The leader appends a change that reaches no other node, and crashes.
         cluster.network.filter = lambda sender, receiver, message: (
-            away.address not in (sender, receiver) or not isinstance(message, AppendEntries)
+            old_leader.address not in (sender, receiver) or not isinstance(message, AppendEntries)
         )
-        mine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one, too, at this index
-        change(away, AddMember("n4:7000", voter=False))
-        until(cluster, lambda: "n4:7000" in mine.state.members.all and not mine.store.pending, "it is in its log")
-        index = mine.state.members.index
-        away.crash()
+        old_engine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one, too, at this index
+        change(old_leader, AddMember("n4:7000", voter=False))
+        until(
+            cluster,
+            lambda: "n4:7000" in old_engine.state.members.all and not old_engine.store.pending,
+            "it is in its log",
+        )
+        index = old_engine.state.members.index
+        old_leader.crash()
+
+        # The next leader commits another change at the same index.
         made(cluster, AddMember("n5:7000", voter=False))
-        latest = cluster.checker.members.latest
-        assert latest.index == index and "n5:7000" in latest.all
-        away.start()
-        again = away.node.engine
-        assert "n4:7000" in again.state.members.all
-        until(cluster, lambda: again.state.members == latest, "it goes by what is committed")
-        assert (again.log.last_index, again.log.deleted_entries) == (index, 0)
+        committed = cluster.checker.members.latest
+        assert committed.index == index and "n5:7000" in committed.all
+
+        # The old leader returns, but still gets no entries.
+        old_leader.start()
+        restarted_engine = old_leader.node.engine
+        assert "n4:7000" in restarted_engine.state.members.all
+        until(cluster, lambda: restarted_engine.state.members == committed, "it goes by what is committed")
+        assert (restarted_engine.log.last_index, restarted_engine.log.deleted_entries) == (index, 0)
+
+        # Once it gets entries, its two uncommitted ones are replaced.
         cluster.network.filter = None
         a_leader(cluster)
-        assert again.state.members == latest and away.node.status().entries_deleted == 2
+        assert restarted_engine.state.members == committed and old_leader.node.status().entries_deleted == 2
 
 
 def test_another_seed_gives_another_run() -> None:
@@ -183,8 +200,9 @@ def test_a_failing_seed_replays_exactly() -> None:
 
 
 def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) -> None:
-    """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status
-    1."""
+    """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status 1.
+    A run without violations exits with status 0.
+    """
     assert main(["--seeds", "5", "--jobs", "2", "--without", "vote-after-the-disk"]) == 1
     shown = capsys.readouterr().out
     assert re.search(r"seed \d on \d nodes", shown)
@@ -204,24 +222,29 @@ def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
     replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
     with new_cluster(1, 5, Options()) as cluster:
         cluster.start()
-        first = a_leader(cluster)
-        replaces, follower, *_ = (machine for machine in cluster.machines.values() if machine is not first)
-        assert first.node is not None and replaces.node is not None
-        old = first.node.engine
-        new = replaces.node.engine
-        index = old.log.last_index + 1
-        term = old.state.term
+        old_leader = a_leader(cluster)
+        successor, follower, *_ = (machine for machine in cluster.machines.values() if machine is not old_leader)
+        assert old_leader.node is not None and successor.node is not None
+        old_engine = old_leader.node.engine
+        new_engine = successor.node.engine
+        index = old_engine.log.last_index + 1
+        term = old_engine.state.term
+        # The old leader's entries reach only one follower, and all answers to it are held back.
         cluster.network.filter = lambda sender, receiver, message: (
-            sender != first.address
+            sender != old_leader.address
             or (receiver == follower.address and isinstance(message, AppendEntries) and bool(message.entries))
         )
-        cluster.network.block([(address, first.address) for address in cluster.machines], give_up=False)
-        old.replicated_log.append(cmd.NO_OP)
-        first.wake()
+        cluster.network.block([(address, old_leader.address) for address in cluster.machines], give_up=False)
+        old_engine.replicated_log.append(cmd.NO_OP)
+        old_leader.wake()
         until(cluster, lambda: disk_of(follower).shadow.last_index() == index, "a follower has the entry")
-        new.elections._become_candidate(transfer=True)
-        replaces.wake()
+        new_engine.elections._become_candidate(transfer=True)
+        successor.wake()
         until(cluster, lambda: disk_of(follower).shadow.holds(index, term + 1), "it is replaced")
-        cluster.network.unblock([(follower.address, first.address)])
-        until(cluster, lambda: old.peers[follower.address].progress.match_index == index, "the acknowledgement arrives")
-        assert old.state.is_leader and old.state.term == term and old.state.commit_index < index
+        cluster.network.unblock([(follower.address, old_leader.address)])
+        until(
+            cluster,
+            lambda: old_engine.peers[follower.address].progress.match_index == index,
+            "the acknowledgement arrives",
+        )
+        assert old_engine.state.is_leader and old_engine.state.term == term and old_engine.state.commit_index < index

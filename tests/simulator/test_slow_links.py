@@ -30,10 +30,10 @@ def cluster():
 
 
 def test_the_round_trip_follows_the_link(cluster):
-    """A member without a connection has none."""
+    """The leader's measured round trip to each member matches that link's delay. A crashed member has none."""
     _, leader, far = started(cluster)
     cluster.network.delay = 0.001, 0.001
-    cluster.network.slow[leader.address, far.address] = 300.0
+    cluster.network.slow[leader.address, far.address] = 300.0  # a factor on the delay of 1 ms
     wait(cluster, 2.0)
     trips = leader.node.round_trips()
     assert trips.pop(far.address) == pytest.approx(0.3, rel=0.2) and max(trips.values()) < 0.01
@@ -44,7 +44,9 @@ def test_the_round_trip_follows_the_link(cluster):
 
 @pytest.mark.parametrize(("fault", "limit"), [("bandwidth", 4000), ("mtu", 1400)])
 def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeypatch, fault, limit):
-    """Heartbeats cross it promptly, so the round trip no longer shows it."""
+    """The leader remembers that a link was slow for large messages, although heartbeats cross it promptly and the round
+    trip looks normal. It forgets that after `DELAYS_KEPT`.
+    """
     programs = Programs(cluster)
     leader = programs.first
     follower = programs.follower
@@ -58,7 +60,7 @@ def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeyp
 
 
 def test_no_link_is_singled_out_if_all_members_are_far_apart(cluster):
-    """Their round trips show that."""
+    """If all links are equally slow, the round trips show that, and no link is reported as delayed."""
     _, leader, _ = started(cluster)
     cluster.network.delay = 0.12, 0.13
     wait(cluster, 5.0)
@@ -67,7 +69,9 @@ def test_no_link_is_singled_out_if_all_members_are_far_apart(cluster):
 
 @pytest.mark.parametrize("is_own", [True, False])
 def test_a_dropped_write_names_the_slow_link(cluster, is_own):
-    """It doesn't blame the cluster, which has capacity to spare."""
+    """If a write is dropped because of a slow link, the error names the node on that link, and doesn't call the cluster
+    overloaded.
+    """
     programs = Programs(cluster, size=40_000)
     program = programs.of_follower
     node = programs.follower.address
@@ -91,7 +95,7 @@ def with_keys(cluster, count, size):
 
 @pytest.mark.parametrize("query", [Pairs(None), Find([encode_key("k0")])], ids=["scan", "get"])
 def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
-    """One answer is always arriving, but they come later and later."""
+    """A program that only reads moves to another node if its link is too slow, although answers keep arriving."""
     _, program = with_keys(cluster, 1, 40_000)
     node = program.link.address
     cluster.network.bandwidth[node, program.name] = 60_000
@@ -104,7 +108,9 @@ def test_a_program_that_only_reads_leaves_a_slow_link(cluster, query):
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(3, 400_000), (4000, 10)])
 def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
-    """The program's own line is slow, and the dict changes meanwhile."""
+    """If a program's links to all nodes are slow, two long scans complete on the same connection while the dict
+    changes.
+    """
     leader, program = with_keys(cluster, count, size)
     connection = program.link.connection
     cluster.network.bandwidth |= {(address, program.name): count * (size + 20) / 6 for address in cluster.machines}
@@ -118,7 +124,9 @@ def test_long_scans_in_a_row_do_not_start_over(cluster, count, size):
 
 
 def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
-    """It doesn't blame the majority, which has confirmed the write."""
+    """If a follower's write times out because the link from the leader is slow, the error says that the node is behind
+    its leader, and doesn't blame the majority.
+    """
     _, leader, follower = started(cluster)
     wait(cluster, 1.0)
     cluster.network.bandwidth[leader.address, follower.address] = 10_000
@@ -129,7 +137,9 @@ def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
 
 
 def test_a_program_is_told_of_the_slow_link_behind_its_node(cluster):
-    """This one can't move, like a process that shares a node."""
+    """If a program can't move to another node, and its node has a slow link from the leader, a write's timeout error
+    names that leader, and doesn't blame the majority.
+    """
     listeners, leader, follower = started(cluster)
     listeners.names |= {address: [follower.address] for address in cluster.machines}
     program = connected(listeners, follower.address)
@@ -141,7 +151,9 @@ def test_a_program_is_told_of_the_slow_link_behind_its_node(cluster):
 
 
 def test_a_timeout_names_the_slow_link_to_the_node(cluster):
-    """It doesn't blame the majority, which has not seen the write yet."""
+    """If a write times out because the program's own link is slow, the error says that the node has not answered a
+    ping, and doesn't blame the majority.
+    """
     listeners, leader, _ = started(cluster)
     program = connected(listeners, leader.address)
     cluster.network.bandwidth |= dict.fromkeys(both_ways(program.name, cluster.machines), 10_000)
@@ -152,7 +164,9 @@ def test_a_timeout_names_the_slow_link_to_the_node(cluster):
 
 
 def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
-    """A leader on a slow link hands over just before its programs would leave it."""
+    """A program whose write is stuck on a bad link leaves that node in time, even if the node briefly has no leader
+    meanwhile.
+    """
     listeners, leader, follower = started(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 1.0)
@@ -168,7 +182,9 @@ def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
 
 @pytest.mark.parametrize("copy", [None, ()])
 def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
-    """The write has waited for the previous leader, and not for a link."""
+    """A program doesn't change its node after an election because of an old write that was waiting for the previous
+    leader.
+    """
     listeners, leader, follower = started(cluster)
     program = connected(listeners, follower.address, copy=copy)
     wait(cluster, 1.0)
@@ -183,7 +199,9 @@ def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
 
 @pytest.mark.parametrize("hangs", [False, True])
 def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
-    """It has looked up the other members in advance."""
+    """If DNS fails or hangs and a program's node crashes, the program fails over, because it has looked up the other
+    members in advance.
+    """
 
     def resolve(address):
         if not hangs:
@@ -200,7 +218,9 @@ def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
 
 
 def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
-    """The other members have got new IP addresses long before DNS goes down."""
+    """A program refreshes the IP addresses that it has looked up in advance. So it can fail over while DNS hangs,
+    although the other members' addresses have changed since it connected.
+    """
     monkeypatch.setattr(node_search, "LOOKUP_REFRESH", 2.0)
     listeners, _, follower = started(cluster)
     listeners.names |= {address: ["gone:1"] for address in cluster.machines if address != follower.address}
@@ -216,7 +236,9 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
 
 @pytest.mark.parametrize("hangs", [False, True])
 def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monkeypatch, hangs):
-    """The IP addresses may have been reused. The program carries on once it reaches its own cluster again."""
+    """While DNS is down, a program doesn't stop if it finds another cluster at a remembered IP address, which may have
+    been reused. It continues once it reaches its own cluster again.
+    """
 
     def resolve(address):
         if not hangs:

@@ -26,10 +26,10 @@ def test_transactions_hold_under_faults() -> None:
     done = 0
     conflicts = 0
     for seed in range(5):
-        violation, some, others = simulate_bank(seed)
+        violation, done_by_seed, conflicts_by_seed = simulate_bank(seed)
         assert violation is None, violation
-        done = done + some
-        conflicts = conflicts + others
+        done = done + done_by_seed
+        conflicts = conflicts + conflicts_by_seed
     assert done > 100 and conflicts > 0
 
 
@@ -73,7 +73,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant: str) -> None:
-    """With the mutant, one of the first seeds breaks a rule."""
+    """If one rule of transactions is removed, the bank simulation finds a violation within eight seeds."""
     with mock.patch.object(*MUTANTS[mutant]):
         assert any(simulate_bank(seed)[0] is not None for seed in range(8))
 
