@@ -16,6 +16,9 @@ from replidict.fsm import commands as cmd
 from tests.support.clusters import QUICK, free_addresses, open_member, standing_still, wait_until
 from tests.support.internals import copy_of
 
+TTL = 600
+"""So long that only the test causes the renewal or the loss of a lease, and never a slow machine."""
+
 
 @pytest.fixture
 def d(any_dict):
@@ -28,6 +31,20 @@ def end_leases(d):
     ended = leases.held
     leases.end(list(ended))
     wait_until(lambda: not set(ended) & set(leases.held), "the leases have ended")
+
+
+def elapse(d, seconds):
+    """Make this process's leases older, as if that much time had passed without a renewal."""
+    copy = copy_of(d)
+    copy.call_and_wait(lambda: copy.leases.elapse(seconds))
+
+
+def renew(d):
+    """Make renewals due, and wait until the registrations of this process have checked their keys."""
+    leases = copy_of(d).leases
+    for _ in range(2):  # a check follows its renewal
+        elapse(d, TTL / 3)
+        wait_until(lambda: min(map(leases.remaining, [*leases._held.values()])) > TTL * 2 / 3, "a renewal")
 
 
 def test_the_key_exists_until_the_registration_is_closed(d):
@@ -72,34 +89,29 @@ def test_the_latest_value_is_written_again(d):
         assert [next(changes).events[0].value for _ in range(2)] == [None, "latest"]
 
 
-def wait_for_renewals(d):
-    """Wait until the registrations of this process have checked their keys."""
-    for _ in range(2):
-        before = {lease: lease.counts_from for lease in copy_of(d).leases._held.values()}
-        wait_until(lambda: all(lease.counts_from > at for lease, at in before.items()), "a renewal")  # noqa: B023
-
-
 def test_a_key_that_somebody_else_removes(d):
     """The key comes back after a replacement has exited, but not after it was deleted, and then that is reported."""
-    with d.register("key", "old", ttl=2) as registration:
-        with d.register("key", "new", ttl=2):
-            wait_for_renewals(d)
+    with d.register("key", "old", ttl=TTL) as registration:
+        with d.register("key", "new", ttl=TTL):
+            renew(d)
             assert d["key"] == "new"
+        renew(d)
         wait_until(lambda: d.get("key") == "old", "the key is back")
         assert registration.is_registered
         del d["key"]
         assert not registration.is_registered
-        wait_for_renewals(d)
+        renew(d)
         assert "key" not in d
 
 
 @pytest.mark.parametrize("is_in_history", [True, False])
 def test_a_replacement_that_exits_between_two_checks(d, is_in_history):
-    with d.register("key", "old", ttl=2):
+    with d.register("key", "old", ttl=TTL):
         d.register("key", "new").close()
         if not is_in_history:
             copy_of(d).history._most_entries = 1
             d.update(a=1, b=2)
+        renew(d)
         wait_until(lambda: d.get("key") == "old", "the key is back")
 
 
@@ -134,14 +146,16 @@ def test_a_refused_value_is_forgotten(d):
         write.done()
         return True
 
-    with d.register("key", "good", ttl=1.5) as registration:
+    with d.register("key", "good", ttl=TTL) as registration:
         with pytest.raises(EncodingError):
             registration.update(object())
         copy_of(d).proposals.intercept = refuse
         with pytest.raises(DiskFull):
             registration.update("refused")
         end_leases(d)
-        wait_until(lambda: len(refusals) == 2 and registration.is_registered, "the key is back", 30)
+        wait_until(lambda: len(refusals) == 2, "the previous value is refused")
+        renew(d)
+        wait_until(lambda: registration.is_registered, "the key is back")
         assert d["key"] == "good"
 
 
@@ -160,7 +174,8 @@ def test_an_outage(tmp_path, caplog):
     with open_member(tmp_path, addresses, 0, options=QUICK, timeout=60) as d:
         with open_member(tmp_path, addresses, 1, options=QUICK):
             assert d.wait_ready(60)
-            registration = d.register("key", "before", ttl=1)
+            registration = d.register("key", "before", ttl=TTL)
+        elapse(d, TTL)
         wait_until(lambda: "'key' has lapsed" in caplog.text, "the lease is lost")
         assert not registration.is_registered
         registration._timeout = 0.1
@@ -169,7 +184,7 @@ def test_an_outage(tmp_path, caplog):
             registration.update("during")
         with pytest.raises(OutcomeUnknown, match="was not registered"):
             d.register("other", 1)
-        with open_member(tmp_path, addresses, 1, options=QUICK) as other:
+        with open_member(tmp_path, addresses, 1, options=QUICK, timeout=60) as other:
             wait_until(lambda: dict(other.items()) == {"key": "during"}, "the key is back")
 
 
@@ -177,8 +192,9 @@ def test_a_connected_process_after_an_outage(tmp_path):
     """The key of a connected process comes back when its cluster does."""
     (address,) = free_addresses(1)
     with ReplicatedDict(tmp_path, address=address) as node, ReplicatedDict.connect(address, timeout=60) as d:
-        registration = d.register("key", "value", ttl=1)
+        registration = d.register("key", "value", ttl=TTL)
         node.close()
+        elapse(d, TTL)
         wait_until(lambda: not registration.is_registered, "the lease is lost")
         with ReplicatedDict(tmp_path, address=address) as node:
             wait_until(lambda: registration.is_registered and node.get("key") == "value", "the key is back")

@@ -476,20 +476,34 @@ async def test_the_time_limit_cancels_a_task(when):
         assert ["time_limit" in job.error for job in d.queue("jobs/").scan()] == [True] * (when != "done")
 
 
-def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(d, caplog, monkeypatch):
+def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypatch):
     """The log shows where each thread is."""
     monkeypatch.setattr("replidict.api.workers.STUCK_AFTER", 0.01)
+    begun = threading.Semaphore(0)
     server = threading.Event()
-    with d.queue("jobs/", time_limit=0.2).worker(lambda job: (job.done(), server.wait(600)), concurrency=2) as worker:
+
+    def handle(job):
+        job.done()
+        begun.release()
+        server.wait(600)
+
+    def overrun_the_limit():
         put(d, 1)
-        wait_until(lambda: "server.wait(600)" in caplog.text, "the thread is reported")
-        assert worker.error is None
-        put(d, 2)
-        wait_until(lambda: "takes no jobs" in caplog.text, "the worker is reported")
-        assert isinstance(worker.error, TimeoutError)
-        server.set()
-        put(d, 3)
-        until_done(d)
+        assert begun.acquire(timeout=60)
+        cluster.clock.advance(101)
+
+    with Cluster(1, timeout=600) as cluster:
+        d = cluster[0]
+        with d.queue("jobs/", ttl=900, time_limit=100).worker(handle, concurrency=2) as worker:
+            overrun_the_limit()
+            wait_until(lambda: "server.wait(600)" in caplog.text, "the thread is reported")
+            assert worker.error is None
+            overrun_the_limit()
+            wait_until(lambda: "takes no jobs" in caplog.text, "the worker is reported")
+            assert isinstance(worker.error, TimeoutError)
+            server.set()
+            put(d, 3)
+            until_done(d)
     assert worker.error is None
 
 

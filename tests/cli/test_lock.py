@@ -17,7 +17,6 @@ import pytest
 from replidict import ReplicatedDict
 from replidict.cli import lock as lock_module
 from replidict.cli.lock import LEFTOVER_SECONDS
-from replidict.runtime.threads import clock
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
 from tests.support.command import run
 from tests.support.internals import copy_of
@@ -35,9 +34,27 @@ FAMILY = """sleep 600 & child=$!
 if sys.platform != "linux":
     FAMILY = "sleep 600 & echo $$ $!; wait"  # processes outside the group can't be found there
 
+AGING = """if True:
+    import functools, threading
+    from replidict.cli import lock, main
+
+    def age(copy):
+        for line in open(0, "rb", buffering=0, closefd=False):
+            copy.call(functools.partial(copy.leases.elapse, float(line)))
+
+    def connect(*arguments, connect=lock.connect_without_copy):
+        d = connect(*arguments)
+        threading.Thread(target=age, args=[lock.core_of(d).copy], daemon=True).start()
+        return d
+
+    lock.connect_without_copy = connect
+    main.main()"""
+"""The program `replidict`, but each line of its input makes its lease older by that many seconds."""
+
 
 @pytest.fixture
-def d(tmp_path):
+def d(tmp_path, monkeypatch):
+    monkeypatch.setattr("replidict.cli.lock.CONFIRM_SECONDS", 60.0)
     with ReplicatedDict(tmp_path / "d", address=free_addresses(1)[0], options=QUICK, timeout=60) as opened:
         assert opened.wait_ready(60)
         yield opened
@@ -48,12 +65,12 @@ def start():
     """A function that starts `replidict lock job` with a shell script. Its processes are killed after the test."""
     with ExitStack() as stack:
 
-        def start(node, script, *options, **how):
+        def start(node, script, *options, program=(COMMAND,), **how):
             address = node if isinstance(node, str) else node.status().address
             command = ["sh", "-c", script] if isinstance(script, str) else script
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
             process = subprocess.Popen(
-                [COMMAND, "lock", "job", "--node", address, *options, "--", *command],
+                [*program, "lock", "job", "--node", address, *options, "--", *command],
                 env=environment({}), text=True, process_group=0, **pipes | how,
             )  # fmt: skip
             stack.enter_context(process)
@@ -300,26 +317,50 @@ def test_break_lock(d, start):
 
 
 def test_without_renewals(d, start):
-    """If the cluster hangs, the group gets SIGTERM and later SIGKILL. Exiting with 0 after SIGTERM is no success."""
-    stubborn = start(d, "trap 'echo TERM' TERM; echo $$; while :; do sleep 0.05; done", "--ttl", "3", "--timeout", "3")
-    pid = stubborn.stdout.readline().strip()
+    """If the cluster hangs, the group gets SIGTERM after 0.7 ttl, and SIGKILL after 0.9 ttl."""
+    program = """if True:
+        import os, signal
+        numbers = [signal.SIGUSR1, signal.SIGTERM]
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        print(os.getpid(), flush=True)
+        while True:
+            print(signal.Signals(signal.sigwait(numbers)).name, flush=True)"""
+
+    def expect_no_signal():
+        for _ in range(2):  # between these, `replidict` looks at its lease
+            process.send_signal(signal.SIGUSR1)
+            assert process.stdout.readline() == "SIGUSR1\n"
+
+    process = start(d, [sys.executable, "-c", program], "--ttl", "10000", program=[sys.executable, "-c", AGING])
+    pid = int(process.stdout.readline())
     with standing_still(d):
-        began = clock()
-        assert stubborn.stdout.readline() == "TERM\n"
-        assert clock() - began > 1, "the last renewal was about a third of the ttl ago at most"
+        print(6500, file=process.stdin, flush=True)
+        expect_no_signal()
+        print(500, file=process.stdin, flush=True)
+        assert process.stdout.readline() == "SIGTERM\n"
+        expect_no_signal()
+        print(2000, file=process.stdin, flush=True)
         wait_until_gone([pid])
-    assert stubborn.wait(60) == 76
-    willing = start(d, f"trap 'exit 0' TERM; {FAMILY}", "--ttl", "2", "--timeout", "3")
-    pids = willing.stdout.readline().split()
+    assert process.wait(60) == 76
+
+
+def test_exiting_with_0_for_lack_of_renewals_is_no_success(d, start):
+    """The command has got SIGTERM, so it may not have finished its work."""
+    process = start(d, f"trap 'exit 0' TERM; {FAMILY}", "--ttl", "10000", program=[sys.executable, "-c", AGING])
+    pids = process.stdout.readline().split()
     with standing_still(d):
+        print(7000, file=process.stdin, flush=True)
         wait_until_gone(pids)
-    assert willing.wait(60) == 76
+    assert process.wait(60) == 76 and "exited with status 0" in process.stderr.read()
 
 
 def test_a_paused_replidict(d, start):
     """The group is killed even if `replidict` itself is paused."""
-    process = start(d, FAMILY, "--ttl", "2")
-    pids = process.stdout.readline().split()
+    for _ in range(10):  # on a machine that stalls, so short a ttl can run out before the script has printed
+        process = start(d, FAMILY, "--ttl", "2")
+        if pids := process.stdout.readline().split():
+            break
+        assert process.wait(60) == 76
     process.send_signal(signal.SIGSTOP)
     wait_until_gone(pids)
     process.send_signal(signal.SIGCONT)
