@@ -217,6 +217,7 @@ def test_close_inside_a_with_block_that_raises(open_dict: Opener) -> None:
         assert d == {"a": 1}
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="the waker is a socket there, not a pipe")
 def test_the_waker_never_writes_to_a_closed_descriptor(open_dict: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` doesn't close the pipe that wakes the node's thread while another thread is about to write to it, because
     the descriptor's number could belong to another file by then."""
@@ -317,7 +318,8 @@ def test_what_is_in_use_keeps_its_dict_open(open_dict: Opener, name: str) -> Non
         warnings.simplefilter("always")
         used.clear()
         gc.collect()
-    assert any(str(open_dict.args[0]) in str(each.message) and "was not closed" in str(each.message) for each in caught)
+    name = repr(str(open_dict.args[0]))[1:-1]  # the backslashes of a Windows path are doubled
+    assert any(name in str(each.message) and "was not closed" in str(each.message) for each in caught)
     # The directory is free again.
     open_dict().close()
 
@@ -512,6 +514,10 @@ for share in (False, True):
 # -- fork -----------------------------------------------------------------------------------------------------------
 
 
+FORKS = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
+
+
+@FORKS
 def test_fork_child_gets_closed_error(d: Dict) -> None:
     """In a forked child, every operation raises `ClosedError`, `close` does nothing, and `status` and `repr` work. That
     is also true if the parent was applying an update when it forked."""
@@ -530,6 +536,7 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
     assert result == repr((True, None, True)) and d["a"] == 1
 
 
+@FORKS
 def test_a_future_of_the_parent(any_dict: Dict) -> None:
     """A forked child can't learn whether a write of its parent was applied, so the future raises `OutcomeUnknown` at
     once."""
@@ -540,6 +547,7 @@ def test_a_future_of_the_parent(any_dict: Dict) -> None:
 
 
 @pytest.mark.mostly_slow
+@FORKS
 def test_fork_and_ordinary_exit(open_dict: Opener) -> None:
     """A forked child that exits normally, and so runs the `atexit` functions, disturbs neither its parent's dict nor
     the database file."""
@@ -560,6 +568,7 @@ with {in_a_program(open_dict)} as d:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
 
 
+@FORKS
 def test_fork_child_opens_its_own(d: Dict, tmp_path: Path) -> None:
     """A child can open its own dict."""
 
@@ -576,6 +585,7 @@ def open_sockets() -> set[str]:
     return {path for _, path in open_descriptors() if path.startswith("socket:")}
 
 
+@FORKS
 def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
     """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
     connections."""
@@ -594,6 +604,7 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         assert connections == [[peer.connections for peer in copy_of(n).engine.peers.values()] for n in nodes]
 
 
+@FORKS
 def test_fork_while_others_write(any_dict: Dict) -> None:
     """If a process forks while its threads are writing, they go on writing, and the child does not hang."""
     d = any_dict

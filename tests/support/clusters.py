@@ -8,7 +8,6 @@ from __future__ import annotations
 import atexit
 import os
 import pickle
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -82,8 +81,6 @@ def opener_for(node: Dict, path: Path, kind: str, **arguments: Any) -> Opener:
     arguments["copy"] = {"": True, "part": HALF_OF_THE_KEYS, "none": False}[copied]
     if kind == "connected":
         return partial(ReplicatedDict.connect, node.status().address, **arguments, **credentials())
-    if sys.platform == "win32":
-        pytest.skip("processes can't share a dict")
     let_attach(node)
     if node.status().address is None:
         return partial(ReplicatedDict, path, share=True, **arguments)

@@ -265,7 +265,6 @@ def test_an_invalid_list_of_secrets(tmp_path, secret):
     assert SECRET not in str(raised.value)
 
 
-@pytest.mark.skipif(os.name == "nt", reason="processes can't share a dict")
 def test_a_node_process_gets_all_secrets(tmp_path):
     """With `share=True` and a list of secrets, the node process accepts a client that has only the second secret."""
     [address] = free_addresses(1)
