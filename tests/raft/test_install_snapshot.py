@@ -526,6 +526,103 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
         assert restarted.engine.log.last_index == installed.index + 3
 
 
+def test_snapshot_files_of_a_killed_process_are_deleted(tmp_path: Path) -> None:
+    """A node that starts deletes the snapshots that it was sending or receiving when it was killed."""
+    with follower(tmp_path):
+        pass
+    for name in (install_snapshot.INCOMING, install_snapshot.OUTGOING):
+        (tmp_path / name).write_bytes(b"left behind")
+    with follower(tmp_path):
+        assert list(tmp_path.glob("*.snapshot")) == []
+
+
+def test_a_follower_follows_whoever_sends_the_snapshot(source: Source, tmp_path: Path) -> None:
+    """A chunk makes its sender the follower's leader. A new leader with the same snapshot continues the transfer, and
+    gets the final answer. Meanwhile the follower reports how many bytes have arrived."""
+    with follower(tmp_path / "f") as node:
+        snapshots = node.engine.snapshots
+        state = node.engine.state
+        assert snapshots.received is None
+        node.receive(source.chunks()[0])
+        assert (state.term, state.leader, snapshots.received) == (1, "b:1", (CHUNK, source.made[0].size))
+        node.engine.on_disconnected(node.engine.peers["b:1"].node)
+        for chunk in source.chunks(term=2)[1:]:
+            node.engine.on_message("c:1", chunk)
+        wait_until(lambda: node.settle().installed, "the new leader hears that the snapshot is installed")
+        assert (state.term, state.leader) == (2, "c:1")
+
+
+def test_a_stray_chunk_of_another_snapshot_does_not_end_a_transfer(source: Source, tmp_path: Path) -> None:
+    """A chunk from the middle of another snapshot is answered with offset 0, and the current transfer goes on."""
+    first, *rest = source.chunks()
+    with follower(tmp_path / "f") as node:
+        node.receive(first)
+        (answer,) = replies(node.receive(source.chunks(1)[1]))
+        assert (answer.offset, answer.installed) == (0, False)
+        assert node.get(rest).installed
+
+
+def test_a_snapshot_commits_the_entries_that_the_log_has(source: Source, tmp_path: Path) -> None:
+    """If the log has a snapshot's last entry, the follower commits up to it instead of receiving the file. The commit
+    index never goes back, even if committed entries are not applied yet."""
+    last = source.made[1].index
+    entries = [Entry(index, 1, NO_OP) for index in range(1, last + 2)]
+    with follower(tmp_path / "f") as node:
+        node.engine.on_message("b:1", AppendEntries(1, 0, 0, 0, entries))
+        for number in (1, 0):
+            node.engine.on_message("b:1", source.chunks(number)[0])
+            assert node.engine.state.commit_index == last
+        assert node.settle().installed
+
+
+def test_what_the_log_has_acknowledged_is_written_before_a_snapshot_replaces_it(source: Source, tmp_path: Path) -> None:
+    """Entries that arrive while a snapshot is checked are stored and acknowledged before the snapshot is installed. The
+    follower answers a chunk of a complete file only when that is installed."""
+    with follower(tmp_path / "f") as node:
+        *first_chunks, last_chunk = source.chunks()
+        for chunk in first_chunks:
+            node.receive(chunk)
+        for message in (last_chunk, last_chunk, AppendEntries(1, 0, 0, 0, [Entry(1, 1, NO_OP)])):
+            node.engine.on_message("b:1", message)
+        node.sent.clear()
+        wait_until(lambda: node.engine.snapshots.tick() or node.content, "the snapshot is installed")
+        assert [type(message) for message in node.sent if isinstance(message, AppendReply | SnapshotReply)] == [
+            AppendReply
+        ]
+        assert node.settle().installed
+
+
+@pytest.mark.parametrize("failure", ["write", "check"])
+def test_a_follower_pauses_after_its_own_failure(
+    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: str
+) -> None:
+    """A follower that can't write or check a snapshot deletes the file, and answers no chunk for `RETRY_PAUSE`. Then it
+    asks once for the snapshot of which it has heard last."""
+    with follower(tmp_path / "f") as node:
+        now = time.monotonic()
+        node.engine.state.clock = lambda: now
+        snapshots = node.engine.snapshots
+        *first_chunks, last_chunk = source.chunks()
+        for chunk in first_chunks:
+            node.receive(chunk)
+        with monkeypatch.context() as patched:
+            if failure == "write":
+                patched.setattr(install_snapshot._Incoming, "take", Mock(side_effect=OSError(ENOSPC, "no room")))
+            else:
+                patched.setattr(snapshot, "load", Mock(side_effect=MemoryError))
+            node.receive(last_chunk)
+            wait_until(lambda: node.node.step() or snapshots.received is None, "the follower gives up the file")
+        assert not (tmp_path / "f" / "incoming.snapshot").exists()
+        assert replies(node.sent) == replies(node.receive(source.chunks(1)[0])) == []
+        assert snapshots.under_way
+
+        now += 2 * install_snapshot.RETRY_PAUSE
+        snapshots.tick()
+        answer = node.settle()
+        assert (answer.snapshot_id, answer.offset, answer.installed) == ("snapshot 1", 0, False)
+        assert not snapshots.under_way
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [0.0, 3.0])
 def test_a_follower_catches_up_under_load(silent: float) -> None:
