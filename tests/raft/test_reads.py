@@ -3,12 +3,16 @@ transfers)."""
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
+from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import (
     AddMember,
     AppendEntries,
     AppendReply,
+    CommitTo,
     ConfirmLeader,
     LeaderConfirmed,
     ReadIndexReply,
@@ -19,7 +23,7 @@ from replidict.messages.peer_messages import (
 )
 from replidict.options import CLOCK_DRIFT
 from replidict.raft.read_index import ASK_ALL_AFTER
-from tests.support.raft_parts import TIMEOUT, Parts, a_node
+from tests.support.raft_parts import TIMEOUT, Parts, a_leader, a_node
 
 Answers = list[int | None]
 
@@ -121,7 +125,7 @@ def test_the_quickest_are_asked_first() -> None:
         read(a)
         assert asked() == "bc"
         confirm("c")
-        assert a.read_index.due == float("inf")
+        assert a.read_index.due == inf
         waiting = read(a)
         assert asked() == "c"
 
@@ -146,11 +150,11 @@ def test_nobody_is_asked_when_nobody_waits() -> None:
     with a_node("11") as a:
         make_leader(a)
         waiting = read(a)
-        assert a.read_index.due < float("inf")
+        assert a.read_index.due < inf
         a.elections.see_term(3)
         a.read_index.tick()
         assert waiting == [None]
-        assert a.read_index.due == float("inf")
+        assert a.read_index.due == inf
 
 
 @pytest.mark.parametrize(
@@ -220,6 +224,145 @@ def test_confirming_the_leader_is_a_promise_not_to_vote(term: int, after: float,
         a.now += after * TIMEOUT
         (reply,) = a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1))
         assert isinstance(reply, VoteReply) and reply.granted == granted
+
+
+@pytest.mark.parametrize("is_elected_again", [False, True])
+def test_reads_fail_when_the_leader_steps_down(is_elected_again: bool) -> None:
+    """A read that waits for a majority fails, once, if the leader steps down. Being elected again doesn't save the
+    read, because another leader may have committed entries beyond its index."""
+    with a_leader() as a:
+        a.read_index.end_lease()
+        answers = read(a)
+        a.elections.step_down(2)
+        if is_elected_again:
+            make_leader(a)
+        for _ in range(2):
+            a.read_index.tick()
+            assert answers == [None]
+
+
+def test_a_former_leader_begins_no_round() -> None:
+    """A read that arrived just before the leader stepped down fails, and no member is asked to confirm that leader."""
+    with a_leader() as a:
+        answers: Answers = []
+        a.read_index.ask(answers.append)
+        a.elections.step_down(2)
+        a.read_index.tick()
+        assert (answers, a.network.sent) == ([None], [])
+
+
+def test_a_read_waits_for_the_removal_of_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The read index includes the entry that removes expired keys, even if that entry is not committed yet."""
+    with a_leader() as a:
+        monkeypatch.setattr(a.state.listener, "expire_due", lambda: 4)
+        assert read(a) == [4]
+
+
+def test_the_only_voter_needs_no_confirmation() -> None:
+    """The only voter gives a read its index at once. When it has applied all committed entries, its copy is current
+    for as long as it stays the only voter."""
+    with a_leader(voters="a") as a:
+        a.state.last_applied = 2
+        assert read(a) == [3]
+        a.state.last_applied = 3
+        a.read_index.tick()
+        assert (a.read_index.lease_until, a.read_index.fresh_as_of) == (inf, inf)
+
+
+def test_new_reads_do_not_prolong_the_wait_for_a_silent_follower() -> None:
+    """If the follower that is asked first stays silent, the other one is asked in time, even while reads keep
+    arriving."""
+    with a_leader() as a:
+        a.read_index.end_lease()
+        read(a)
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        for _ in range(3):
+            read(a)
+            a.now += 0.6 * ASK_ALL_AFTER
+        assert a.sent_to("c") == [ConfirmLeader(2, 4)]
+
+
+def test_a_lost_round_is_repeated_after_an_earlier_one_is_confirmed() -> None:
+    """If only the first of two rounds is answered, the second is sent again, so that its read doesn't wait for ever."""
+    with a_leader() as a:
+        a.read_index.end_lease()
+        read(a)
+        read(a)
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.now += a.state.options.heartbeat
+        a.read_index.tick()
+        assert a.sent_to("b") == [ConfirmLeader(2, 2)]
+
+
+def test_confirmations_keep_the_leader_in_office() -> None:
+    """A leader doesn't step down while a majority answers its rounds, even if no acknowledgements arrive."""
+    with a_leader() as a:
+        a.now += 2 * TIMEOUT
+        read(a)
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.elections.tick()
+        assert a.state.is_leader
+
+
+def test_the_lease_ends_with_the_leadership() -> None:
+    """A leader that steps down loses its lease. If it is elected again, the answers from its earlier term give it no
+    new one."""
+    with a_leader() as a:
+        a.now += 2 * TIMEOUT
+        read(a)
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        assert read(a) == [3]
+        a.elections.see_term(3)
+        a.read_index.tick()
+        assert a.read_index.lease_until == -inf
+        make_leader(a)
+        assert read(a) == []
+        assert read(a) == [], "beginning a round doesn't bring the old answers back"
+
+
+def test_the_lease_ends_before_a_successor_is_told_to_stand() -> None:
+    """Other threads read under the lease without waiting for the node's next step. So the lease has ended by the time
+    that the leader tells a follower to start an election."""
+    with a_leader() as a:
+        a.read_index.tick()
+        assert a.read_index.lease_until > a.now
+        a.transfer.begin("b:1")
+        a.transfer.tick()
+        assert (a.sent_to("b"), a.read_index.lease_until) == ([TimeoutNow(2)], -inf)
+
+
+def test_a_learner_does_not_shorten_the_lease() -> None:
+    """A learner doesn't vote, so the leader keeps its lease although it doesn't know the learner's election timeout."""
+    with a_leader() as a:
+        a.reconfiguration.ask(AddMember("d:1", voter=False), lambda verdict, why: None)
+        a.peer("d").on_connected()
+        assert read(a) == [3]
+
+
+def test_a_leader_is_fresh_only_when_it_has_applied_what_is_committed() -> None:
+    """While committed entries are missing from the leader's copy, that copy counts as stale, and there is no lease."""
+    with a_leader() as a:
+        a.read_index.tick()
+        assert a.read_index.fresh_as_of == a.now
+        a.log.append(cmd.NO_OP)
+        a.acknowledge(b=4, c=4)
+        a.replication.advance_commit_index()
+        a.read_index.tick()
+        assert (a.read_index.lease_until, a.read_index.fresh_as_of) == (-inf, -inf)
+
+
+def test_heartbeats_keep_the_leader_fresh() -> None:
+    """The leader's copy is as recent as the last heartbeat that a majority has answered, even if the last round for a
+    read is older."""
+    with a_leader() as a:
+        a.now += 2 * TIMEOUT
+        read(a)
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.now += TIMEOUT
+        a.replication.send()
+        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 3, round=2))
+        a.read_index.tick()
+        assert a.read_index.fresh_as_of == a.now
 
 
 @pytest.mark.parametrize(("log", "acknowledged", "told"), [("11", 3, True), ("11", 2, False)])
@@ -371,10 +514,10 @@ def test_a_full_queue_is_no_question() -> None:
     ("echo", "age", "commit", "as_of"),
     [
         (1.0, 0.1, 2, 1.0 - 0.1 * (1 + CLOCK_DRIFT)),
-        (1.0, float("inf"), 2, float("-inf")),  # the leader does not know yet what is committed
-        (0.0, 0.1, 2, float("-inf")),  # the leader has no time stamp from this process yet
-        (9.0, 0.1, 2, float("-inf")),  # this machine's clock has started again
-        (1.0, 0.1, 3, float("-inf")),  # something that was committed then is not applied here yet
+        (1.0, inf, 2, -inf),  # the leader does not know yet what is committed
+        (0.0, 0.1, 2, -inf),  # the leader has no time stamp from this process yet
+        (9.0, 0.1, 2, -inf),  # this machine's clock has started again
+        (1.0, 0.1, 3, -inf),  # something that was committed then is not applied here yet
     ],
 )
 def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
@@ -387,6 +530,26 @@ def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
         a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
         a.read_index.tick()
         assert a.read_index.fresh_as_of == as_of
+
+
+def test_a_reading_follower_is_told_the_commit_index_at_once() -> None:
+    """A follower that was given a read index can't answer until it knows that this index is committed. So the leader
+    tells it without the usual delay."""
+    with a_leader() as a:
+        a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(2, 7))
+        a.replication.send_commit_index()
+        assert a.sent_to("b") == [ReadIndexReply(2, 7, 3), CommitTo(2, 3)]
+
+
+def test_a_new_leader_does_not_make_a_copy_stale() -> None:
+    """A follower still knows how recent its copy is after a message from a new leader, which can't tell that yet."""
+    with a_node("11", committed=2) as a:
+        a.now = 2.0
+        a.state.last_applied = 2
+        a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, 2, [], echo=1.0, age=0.0))
+        a.receive(a.follower.on_append_entries, "c", AppendEntries(2, 2, 1, 2, [], echo=1.5, age=inf))
+        a.read_index.tick()
+        assert a.read_index.fresh_as_of == 1.0
 
 
 def test_a_former_leader_knows_how_fresh_it_is() -> None:
