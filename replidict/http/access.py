@@ -76,7 +76,7 @@ class Caller:
         self._log = log
         self._responses = responses
         self._token = token
-        self._under = core_of(d).keyspace.prefix
+        self._dict_prefix = core_of(d).keyspace.prefix
         self.token_id = None if token is None else token.id
 
     @property
@@ -96,7 +96,7 @@ class Caller:
 
     def check_key(self, key: str, writes: bool) -> None:
         """Like `check`, for one key."""
-        self.check(Touch("key", self._under + key, writes))
+        self.check(Touch("key", self._dict_prefix + key, writes))
 
     async def check_valid(self) -> None:
         """Raise `AccessDenied` if the caller's token has expired, was revoked or has lost a right. Otherwise update the
@@ -118,9 +118,9 @@ class Caller:
         warning if there are none."""
         if self._token is None:
             return [prefix]
-        if warning := self._token.access.listing_warning(self._under + prefix):
+        if warning := self._token.access.listing_warning(self._dict_prefix + prefix):
             self._log.log(f"listings of the token {self._token.access.name!r}", clock(), printable(warning))
-        return [each.removeprefix(self._under) for each in self._token.access.visible(self._under + prefix)]
+        return [each.removeprefix(self._dict_prefix) for each in self._token.access.visible(self._dict_prefix + prefix)]
 
     def sees_key(self, full_key: Hashable) -> bool:
         """Whether the caller may read a key of the whole dict."""
@@ -128,15 +128,15 @@ class Caller:
 
     def sees_prefix(self, prefix: str) -> bool:
         """Whether the caller may read all keys with a prefix, such as those of a queue or a quota."""
-        return self.sees_key(self._under + prefix)
+        return self.sees_key(self._dict_prefix + prefix)
 
     def sees_lock(self, lock: LockInfo) -> bool:
         """Whether the caller may know of a lock."""
         return self._token is None or self._token.access.allows(Touch("lock", lock.name, writes=False))
 
-    def shown(self, found: Shown) -> Shown:
+    def shown(self, item: Shown) -> Shown:
         """Return a status or a member as the caller may see it."""
-        return found if self._token is None else without_digest(found)
+        return item if self._token is None else without_digest(item)
 
 
 def caller_of(request: Request) -> Caller:
@@ -160,19 +160,19 @@ class Guard:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        started = False
+        has_responded = False
 
-        async def noting(message: Message) -> None:
-            nonlocal started
-            started = True
+        async def send_and_note(message: Message) -> None:
+            nonlocal has_responded
+            has_responded = True
             await send(message)
 
         try:
-            await self._serve(scope, receive, noting)
+            await self._serve(scope, receive, send_and_note)
         # The server cancels the requests that are still in progress when its shutdown timeout expires. If a request was
         # writing, `_written` raises `OutcomeUnknown` instead.
         except asyncio.CancelledError:
-            if not started:
+            if not has_responded:
                 await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -190,47 +190,49 @@ class Guard:
             return
         if caller.token_id is not None:
             send = partial(self._responses.send, caller.token_id, send)
-        before = acting_for.set(caller.token_id)
+        reset_token = acting_for.set(caller.token_id)
         try:
             await self._app(scope, receive, send)
         finally:
-            acting_for.reset(before)
+            acting_for.reset(reset_token)
 
     async def _authenticate(self, scope: Scope) -> TokenRecord | None:
         """Return the access token of a request, or None if it needs none. Raises `Problem` if it is refused."""
         headers = Headers(scope=scope)
         if self._token is None:
             host = headers.get("Host")
-            if host is None or is_loopback(_name(host)):
+            if host is None or is_loopback(_host_name(host)):
                 return None
             why = f"the Host {host[:80]} is not a loopback address: use localhost, or give the server a token"
             raise Problem("not-loopback", why)
         path = path_of(scope)
         if path in PROBES or path == "/" or path.startswith(FOLDER):
             return None
-        scheme, _, shown = headers.get("Authorization", "").partition(" ")
+        scheme, _, credentials = headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
             why = "send the token in a header: Authorization: Bearer TOKEN"
             raise Problem("bad-token", why, {"WWW-Authenticate": _CHALLENGE})
-        if hmac.compare_digest(shown.strip().encode("latin-1"), self._token):
+        if hmac.compare_digest(credentials.strip().encode("latin-1"), self._token):
             return None
-        return await self._access_token(shown)
+        return await self._access_token(credentials)
 
     async def _access_token(self, text: str) -> TokenRecord:
         """Look up and verify an access token. Raises `Problem` if it is invalid."""
         try:
             token = parse_token(text)
         except ValueError:
-            raise _wrong("this token is wrong") from None
+            raise _bad_token("this token is wrong") from None
         try:
-            found = await find_token(self._dict.aio, token.id, LOOKUP_WITHIN)
+            record = await find_token(self._dict.aio, token.id, LOOKUP_WITHIN)
             # If this copy doesn't know the token, it may merely lag behind its creation.
-            found = found or await find_token(self._dict.aio, token.id, LOOKUP_WITHIN, linearizable=True)
+            record = record or await find_token(self._dict.aio, token.id, LOOKUP_WITHIN, linearizable=True)
         except AccessDenied:
-            raise _wrong("this server can't check access tokens, because it has connected with one itself") from None
-        if found is None or not token.matches(found.verifier):
-            raise _wrong("this token is wrong, was revoked or has expired")
-        return found
+            raise _bad_token(
+                "this server can't check access tokens, because it has connected with one itself"
+            ) from None
+        if record is None or not token.matches(record.verifier):
+            raise _bad_token("this token is wrong, was revoked or has expired")
+        return record
 
 
 def _has_route(scope: Scope) -> bool:
@@ -238,7 +240,7 @@ def _has_route(scope: Scope) -> bool:
     return any(route.matches(scope)[0] is not Match.NONE for route in scope["app"].routes)
 
 
-def _wrong(why: str) -> Problem:
+def _bad_token(why: str) -> Problem:
     return Problem("bad-token", why, {"WWW-Authenticate": f'{_CHALLENGE}, error="invalid_token"'})
 
 
@@ -250,7 +252,7 @@ def route_of(path: str) -> str:
     return path
 
 
-def _name(host: str) -> str:
+def _host_name(host: str) -> str:
     """Return the host name from a Host header, without the port and the brackets of an IPv6 address."""
     name, colon, port = host.rpartition(":")
     has_port = colon and (port.isdigit() or not port)

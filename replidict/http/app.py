@@ -113,13 +113,13 @@ class Metrics:
     def measured(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application so that its requests are counted and timed."""
 
-        async def counting(scope: Scope, receive: Receive, send: Send) -> None:
+        async def measuring_app(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] != "http":
                 await app(scope, receive, send)
                 return
             status = 500
 
-            async def noting(message: Message) -> None:
+            async def send_and_note_status(message: Message) -> None:
                 nonlocal status
                 if message["type"] == "http.response.start":
                     status = message["status"]
@@ -128,7 +128,7 @@ class Metrics:
             began = time.perf_counter()
             self._under_way.inc()
             try:
-                await app(scope, receive, noting)
+                await app(scope, receive, send_and_note_status)
             finally:
                 self._under_way.dec()
                 method = scope["method"] if scope["method"] in METHODS else OTHER
@@ -137,7 +137,7 @@ class Metrics:
                 if route not in STREAMS:
                     self._seconds.labels(method, route).observe(time.perf_counter() - began)
 
-        return counting
+        return measuring_app
 
 
 def _route(path: str) -> str:
@@ -191,8 +191,8 @@ class Endpoints:
         self._max_key_bytes = options.max_key_bytes
         # An encoded value is up to 5 bytes longer than the body, because it includes the type and length.
         self._bodies = Bodies(options.max_value_bytes - 5)
-        self._listing = Bulkhead("listing", 1, 15)
-        self._asking = Bulkhead("asking", 8, 56)
+        self._listing = Bulkhead("listing", threads=1, waiting=15)
+        self._asking = Bulkhead("asking", threads=8, waiting=56)
 
     def close(self) -> None:
         """Close the bulkheads, so that they don't start any new calls."""
@@ -216,31 +216,33 @@ class Endpoints:
                 return await self._get(request, key)
 
     async def _get(self, request: Request, key: str) -> Response:
+        """Answer a GET or HEAD with the key's value, or with 304 if `If-None-Match` matches its revision."""
         reading = reading_of(parameters_of(request, _READING))
         condition = condition_of(request)
         await catch_up(self._aio, *reading)
-        seen = await self._values.stored.aio.versioned(key, timeout=reading.timeout)
+        entry = await self._values.stored.aio.versioned(key, timeout=reading.timeout)
         await caller_of(request).check_valid()
         caller_of(request).check_room()
-        if condition is not None and not condition.holds(None if seen is None else seen.revision):
-            if not condition.negated or seen is None:
-                raise _unmet(key, condition)
-            return Response(status_code=304, headers=_headers(seen.revision))
-        if seen is None:
-            raise _absent(key)
-        data = seen.value
+        if condition is not None and not condition.holds(None if entry is None else entry.revision):
+            if not condition.negated or entry is None:
+                raise _precondition_failed(key, condition)
+            return Response(status_code=304, headers=_headers(entry.revision))
+        if entry is None:
+            raise _key_absent(key)
+        data = entry.value
         values = self._values
         untrusted = caller_of(request).untrusted
         body, content_type = await values.convert([data], lambda: body_of(values.decode(key, data), untrusted))
         caller_of(request).check_room()
-        lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
-        return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
+        ttl_header = {} if entry.ttl is None else {"Expires-In": f"{entry.ttl:.3f}"}
+        return Response(body, headers=_headers(entry.revision) | ttl_header | {"Content-Type": content_type})
 
     async def _put(self, request: Request, key: str) -> Response:
+        """Store the body of a PUT under the key, if the request's condition holds."""
         parameters = parameters_of(request, {"timeout", "ttl", "type"})
         timeout = timeout_of(parameters)
         ttl = ttl_of(parameters)
-        parse = is_json(parameters)
+        parses_json = is_json(parameters)
         condition = condition_of(request)
         if {coding.lower() for coding in request.headers.getlist("Content-Encoding")} - {"identity"}:
             raise Problem(
@@ -249,20 +251,20 @@ class Endpoints:
         if "Content-Range" in request.headers:
             raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
         aio = self._aio
-        async with self._bodies.read(request, is_json=parse) as body:
-            value = json_value_of(body) if parse else value_of(body, request.headers.get("Content-Type", ""))
+        async with self._bodies.read(request, is_json=parses_json) as body:
+            value = json_value_of(body) if parses_json else value_of(body, request.headers.get("Content-Type", ""))
             revision: int | None = None
             if condition is None:
                 revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
             elif not condition.negated:  # If-Match
-                if (known := condition.revision) is not None:
-                    revision = await _written(aio.set_if(key, value, revision=known, ttl=ttl, timeout=timeout))
+                if (expected := condition.revision) is not None:
+                    revision = await _written(aio.set_if(key, value, revision=expected, ttl=ttl, timeout=timeout))
             elif not condition.tags:  # If-None-Match: *
                 revision = await _written(aio.set_if(key, value, revision=None, ttl=ttl, timeout=timeout))
             else:
                 raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
         if condition is not None and revision is None:
-            raise _unmet(key, condition)
+            raise _precondition_failed(key, condition)
         created = condition is not None and condition.negated
         return Response(status_code=201 if created else 204, headers={"ETag": f'"{revision}"'})
 
@@ -271,13 +273,13 @@ class Endpoints:
         condition = condition_of(request)
         if condition is None:
             if not await _written(self._aio.delete(key, timeout=timeout)):
-                raise _absent(key)
+                raise _key_absent(key)
         elif condition.negated or not condition.tags:
             raise Problem("conditional-delete", "send If-Match with the ETag that a GET of this key returned")
         else:
-            known = condition.revision
-            if known is None or not await _written(self._aio.delete(key, revision=known, timeout=timeout)):
-                raise _unmet(key, condition)
+            expected = condition.revision
+            if expected is None or not await _written(self._aio.delete(key, revision=expected, timeout=timeout)):
+                raise _precondition_failed(key, condition)
         return Response(status_code=204)
 
     async def _increment(self, request: Request, key: str) -> Response:
@@ -287,7 +289,7 @@ class Endpoints:
         _refuse_condition(request)
         by = number_of(parameters["increment"], "increment")
         default = number_of(parameters.get("default", "0"), "default")
-        with _adding():
+        with _increment_errors():
             value = await _written(self._aio.increment(key, by, default=default, timeout=timeout_of(parameters)))
         body, content_type = body_of(value, caller_of(request).untrusted)
         return Response(body, headers={"Content-Type": content_type})
@@ -297,14 +299,14 @@ class Endpoints:
         timeout = timeout_of(parameters_of(request, {"timeout"}))
         _refuse_condition(request)
         async with self._bodies.read(request, is_json=True) as body:
-            asked = transaction_of(body)
+            transaction = transaction_of(body)
             caller = caller_of(request)
-            for compare in asked.compare:
+            for compare in transaction.compare:
                 caller.check_key(compare.key, writes=False)
-            for operation in asked.operations:
+            for operation in transaction.operations:
                 caller.check_key(operation.key, writes=True)
-            with _adding():
-                revision = await _written(commit(self._aio, asked.add_to, timeout))
+            with _increment_errors():
+                revision = await _written(commit(self._aio, transaction.add_to, timeout))
         return JSONResponse({"revision": revision})
 
     async def list(self, request: Request) -> Response:
@@ -326,19 +328,19 @@ class Endpoints:
         client passes as `after` to get the next page. On the last page, `next` is null."""
         keys: list[str] = []
         for prefix in prefixes:
-            while missing := limit + 1 - len(keys):  # one extra key shows whether there is another page
-                found = texts_in_order(self._dict, prefix, after, missing)
-                keys += filter(is_utf8, found)
-                if len(found) < missing:
+            while keys_needed := limit + 1 - len(keys):  # one extra key shows whether there is another page
+                batch = texts_in_order(self._dict, prefix, after, keys_needed)
+                keys += filter(is_utf8, batch)
+                if len(batch) < keys_needed:
                     break
-                after = found[-1]
+                after = batch[-1]
         size = 0
         count = 0
         while count < min(len(keys), limit) and size <= MAX_PAGE_BYTES:
             size += len(keys[count].encode())
             count += 1
-        following = keys[count - 1] if count < len(keys) else None
-        return json.dumps({"keys": keys[:count], "next": following}, ensure_ascii=False).encode() + b"\n"
+        next_key = keys[count - 1] if count < len(keys) else None
+        return json.dumps({"keys": keys[:count], "next": next_key}, ensure_ascii=False).encode() + b"\n"
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
@@ -421,7 +423,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         raise ValueError(f"token=: {NOT_FOR_THE_PORT}")
     d = without_type(dict_of(d))
     values = StoredValues(d)
-    store = Endpoints(d, values)
+    endpoints = Endpoints(d, values)
     live = Live(d)
     metrics = Metrics(d)
     page = StatusPage(asks_for_token=token is not None)
@@ -429,7 +431,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     @asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         yield
-        store.close()
+        endpoints.close()
         live.close()
         values.close()
 
@@ -438,15 +440,15 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
             Route("/", page.index),
             Route(FOLDER + "{name}", page.file),
             Route("/live", live.live),
-            Route("/kv", store.list),
-            Route("/kv/{key:replidict_key}", store.item, methods=["GET", "PUT", "DELETE", "POST"]),
-            Route("/transaction", store.transaction, methods=["POST"]),
+            Route("/kv", endpoints.list),
+            Route("/kv/{key:replidict_key}", endpoints.item, methods=["GET", "PUT", "DELETE", "POST"]),
+            Route("/transaction", endpoints.transaction, methods=["POST"]),
             Route("/watch", Watches(values).watch),
-            Route("/status", store.status),
-            Route("/members", store.members),
-            Route("/locks", store.locks),
-            Route("/healthz", store.healthz),
-            Route("/readyz", store.readyz),
+            Route("/status", endpoints.status),
+            Route("/members", endpoints.members),
+            Route("/locks", endpoints.locks),
+            Route("/healthz", endpoints.healthz),
+            Route("/readyz", endpoints.readyz),
             Route("/metrics", metrics.page),
         ],
         middleware=[Middleware(metrics.measured), Middleware(Guard, d, token)],
@@ -474,7 +476,7 @@ async def _written(write: Coroutine[Any, Any, Returned]) -> Returned:
 
 
 @contextmanager
-def _adding() -> Iterator[None]:
+def _increment_errors() -> Iterator[None]:
     """Raise `Problem` if a value can't be incremented."""
     try:
         yield
@@ -488,11 +490,11 @@ def _headers(revision: int) -> dict[str, str]:
     return {"ETag": f'"{revision}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
 
 
-def _absent(key: str) -> Problem:
+def _key_absent(key: str) -> Problem:
     return Problem("key-absent", f"{_brief(key)} is not in the dict")
 
 
-def _unmet(key: str, condition: Condition) -> Problem:
+def _precondition_failed(key: str, condition: Condition) -> Problem:
     why = f"{_brief(key)} does not match the If-Match or If-None-Match header: GET it for its current ETag"
     if any(weak for weak, _ in condition.tags):
         why = (

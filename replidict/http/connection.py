@@ -48,32 +48,32 @@ class Heads(h11.Connection):
         event = super().next_event()
         if isinstance(event, h11.Request):
             _check(event)
-            return _relative(event)
+            return _with_relative_target(event)
         return event
 
 
 def _check(request: h11.Request) -> None:
     """Raise `h11.RemoteProtocolError` if the request is too large, or could be used for request smuggling."""
     query = request.target.partition(b"?")[2]
-    headers = sum(len(name) + len(value) + len(b": \r\n") for name, value in request.headers)
-    if len(query) + headers > HEAD_BYTES:
+    header_bytes = sum(len(name) + len(value) + len(b": \r\n") for name, value in request.headers)
+    if len(query) + header_bytes > HEAD_BYTES:
         raise h11.RemoteProtocolError("the headers and the query are too long", error_status_hint=431)
-    named = {name for name, _ in request.headers}
-    if b"transfer-encoding" in named and (b"content-length" in named or request.http_version < b"1.1"):
+    header_names = {name for name, _ in request.headers}
+    if b"transfer-encoding" in header_names and (b"content-length" in header_names or request.http_version < b"1.1"):
         raise h11.RemoteProtocolError("Transfer-Encoding needs HTTP/1.1, and can't be combined with Content-Length")
 
 
-def _relative(request: h11.Request) -> h11.Request:
+def _with_relative_target(request: h11.Request) -> h11.Request:
     """Turn an absolute URL in the request target into a path and a Host header."""
-    found = _ABSOLUTE.fullmatch(request.target)
-    if found is None:
+    match = _ABSOLUTE.fullmatch(request.target)
+    if match is None:
         return request
-    host, path = found.groups()
-    others = [(name, value) for name, value in request.headers if name != b"host"]
+    host, path = match.groups()
+    other_headers = [(name, value) for name, value in request.headers if name != b"host"]
     return h11.Request(
         method=request.method,
         target=b"/" + path,
-        headers=[(b"host", host), *others],
+        headers=[(b"host", host), *other_headers],
         http_version=request.http_version,
     )
 
@@ -125,15 +125,16 @@ class LimitedConnection(H11Protocol):
         self.conn = Heads(h11.SERVER, self.config.h11_max_incomplete_event_size or HEAD_BYTES)
         self._refused = False
         self._request_complete = False
-        self._since = 0.0  # when the server began to wait for the client
+        self._waiting_since = 0.0  # when the server began to wait for the client
         self._unsent = 0  # how many bytes of the response were left at the last check
-        self._dropped = 0
+        self._discarded_bytes = 0
         self._check: asyncio.TimerHandle | None = None
 
     @override
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """Begin to check the client regularly, and refuse it if there are too many connections."""
         super().connection_made(transport)
-        self._since = self.loop.time()
+        self._waiting_since = self.loop.time()
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         if len(self.connections) <= MAX_CONNECTIONS or self._close_longest_idle():
             return
@@ -152,13 +153,15 @@ class LimitedConnection(H11Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
+        """Pass data on to uvicorn. Data from a refused client, and the rest of a body that is no longer needed, count
+        towards a limit at which the connection is reset."""
         if self._is_idle:  # a request begins
-            self._since = self.loop.time()
-            self._dropped = 0
+            self._waiting_since = self.loop.time()
+            self._discarded_bytes = 0
         if self._refused or (self._answered and self.conn.their_state is h11.SEND_BODY):
-            self._dropped += len(data)
-            if self._dropped > DROPPED_BYTES:
-                self._cut()
+            self._discarded_bytes += len(data)
+            if self._discarded_bytes > DROPPED_BYTES:
+                self._reset()
                 return
         if not self._refused:
             super().data_received(data)
@@ -171,8 +174,8 @@ class LimitedConnection(H11Protocol):
 
     @override
     def on_response_complete(self) -> None:
-        self._since = self.loop.time()
-        self._dropped = 0
+        self._waiting_since = self.loop.time()
+        self._discarded_bytes = 0
         super().on_response_complete()  # begins the next request if it has arrived
         if self._request_complete and self._is_over:
             self.transport.close()
@@ -201,7 +204,7 @@ class LimitedConnection(H11Protocol):
 
     @override
     def resume_writing(self) -> None:
-        self._since = self.loop.time()  # the client has read part of the response
+        self._waiting_since = self.loop.time()  # the client has read part of the response
         super().resume_writing()
 
     @property
@@ -238,8 +241,8 @@ class LimitedConnection(H11Protocol):
     def _close_longest_idle(self) -> bool:
         """Make room for this connection by closing one that has been idle for long. Returns whether there was one."""
         idle = [each for each in self.connections if isinstance(each, LimitedConnection) and each._awaits_request]
-        oldest = min(idle, key=lambda each: each._since, default=self)
-        if self._since - oldest._since <= HEAD_SECONDS:
+        oldest = min(idle, key=lambda each: each._waiting_since, default=self)
+        if self._waiting_since - oldest._waiting_since <= HEAD_SECONDS:
             return False
         oldest.transport.close()
         return True
@@ -250,22 +253,22 @@ class LimitedConnection(H11Protocol):
         self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         unsent = self.transport.get_write_buffer_size()
         if unsent < self._unsent or (self._responding and not unsent):
-            self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
+            self._waiting_since = self.loop.time()  # the client has read some or all of what was sent
         self._unsent = unsent
-        waited = self.loop.time() - self._since
+        waited = self.loop.time() - self._waiting_since
         if unsent > 0:
             if waited > TAKING_SECONDS:
-                self._cut()
+                self._reset()
         elif self._awaits_request:
             if waited > self.config.timeout_keep_alive:  # uvicorn's own timer runs only right after a response
                 self.transport.close()
         elif waited > HEAD_SECONDS and not self.transport.is_closing():
             if self._refused or (self._answered and self.conn.their_state is not h11.IDLE):
-                self._cut()
+                self._reset()
             elif self.cycle is None or self._answered:
                 self._refuse(Problem("request-too-slow", f"no request came within {HEAD_SECONDS:g} s"))
 
-    def _cut(self) -> None:
+    def _reset(self) -> None:
         """Reset the connection, and discard data that the client has not read."""
         sock = self.transport.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -275,10 +278,10 @@ class LimitedConnection(H11Protocol):
         """Send `problem` as the response, without involving the application. No more requests are handled on this
         connection."""
         self._refused = True
-        self._since = self.loop.time()
+        self._waiting_since = self.loop.time()
         self._unset_keepalive_if_required()
         if self._responding:
-            self._cut()  # the client would mistake an error response for part of the current one
+            self._reset()  # the client would mistake an error response for part of the current one
             return
         if self.cycle is not None and not self._answered:
             self.cycle.disconnected = True

@@ -53,19 +53,19 @@ class Bodies:
         """Read the body of a request. Use this with `async with`: the body counts towards the memory limit until the
         block ends. Raises `Problem` if the body is too large, arrives too slowly, or doesn't fit in the remaining
         memory."""
-        announced = request.headers.get("Content-Length", "")
-        if announced.isdigit() and int(announced) > self._max_bytes:
+        content_length = request.headers.get("Content-Length", "")
+        if content_length.isdigit() and int(content_length) > self._max_bytes:
             raise self._too_large()
-        held = 0
+        held_bytes = 0
         token_id = acting_for.get()
         try:
             chunks: list[bytes] = []
             try:
                 async with asyncio.timeout(SECONDS):
                     async for chunk in request.stream():
-                        if held + len(chunk) > self._max_bytes:
+                        if held_bytes + len(chunk) > self._max_bytes:
                             raise self._too_large()
-                        held += self._take(token_id, len(chunk))
+                        held_bytes += self._take(token_id, len(chunk))
                         chunks.append(chunk)
             except TimeoutError:
                 raise Problem(
@@ -74,15 +74,15 @@ class Bodies:
                     {"Connection": "close"},
                 ) from None
             if is_json and token_id is not None:
-                parsed_size = min(PARSED * held, self._room // 4)
-                held += self._take(token_id, parsed_size - held)
+                parsed_size = min(PARSED * held_bytes, self._room // 4)
+                held_bytes += self._take(token_id, parsed_size - held_bytes)
             yield b"".join(chunks)
         finally:
-            self._held.give_back(token_id, held)
+            self._held.give_back(token_id, held_bytes)
 
     def _take(self, token_id: str | None, size: int) -> int:
         if not self._held.take(token_id, self._room, size):
-            raise Problem("busy", "too many large bodies are being received")
+            raise Problem("busy", "too many large bodies are being received: try again")
         return size
 
     def _too_large(self) -> Problem:
@@ -160,7 +160,7 @@ class Bulkhead:
         deadline = clock() + seconds
         token_id = acting_for.get()
 
-        def begin() -> Returned:
+        def run_if_in_time() -> Returned:
             if seconds and clock() >= deadline:
                 raise Problem("busy", f"this request did not begin within {seconds:g} s: others are still in progress")
             return call()
@@ -172,16 +172,16 @@ class Bulkhead:
             with suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(done.set)
 
-        under_way = Call(begin, wake)
+        pending_call = Call(run_if_in_time, wake)
         if not self._places.take(token_id, self._room):
-            raise Problem("busy", "this node is handling too many requests")
+            raise Problem("busy", "this node is handling too many requests: try again")
         try:
-            if not self._pool.put(under_way, under_way.run):
+            if not self._pool.put(pending_call, pending_call.run):
                 raise Problem("busy", "this node can't start another thread")
             await done.wait()
-            return under_way.result()
+            return pending_call.result()
         except asyncio.CancelledError:
-            under_way.withdraw()
+            pending_call.withdraw()
             raise
         finally:
             self._places.give_back(token_id)

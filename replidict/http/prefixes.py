@@ -30,8 +30,8 @@ class LargestPrefixes:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
-        self._due = -inf
-        self._counted: tuple[int, int] | None = None  # the dict's revision and size when the last count began
+        self._next_count_at = -inf
+        self._counted_state: tuple[int, int] | None = None  # the dict's revision and size when the last count began
         self.found: tuple[Usage, ...] = ()
         self.dict_bytes = 0
         """The size of the dict in which `found` was counted."""
@@ -43,38 +43,39 @@ class LargestPrefixes:
         status = self._dict.status()
         began = clock()
         now = time.time()
-        if (state := (status.revision, status.dict_bytes)) != self._counted:
-            if began < self._due or status.leader is None:  # waiting through an outage would lengthen the pause
+        if (state := (status.revision, status.dict_bytes)) != self._counted_state:
+            # Without a leader, the count would wait through the outage, which would lengthen the next pause.
+            if began < self._next_count_at or status.leader is None:
                 return
             try:
                 self.found = largest_prefixes_of(self._dict, COUNTED_MAX)
             finally:
-                self._due = clock() + PAUSE_FACTOR * (clock() - began)
-            self._counted = state
+                self._next_count_at = clock() + PAUSE_FACTOR * (clock() - began)
+            self._counted_state = state
             self.dict_bytes = status.dict_bytes
         self.as_of = now
 
 
-def prefix_rows(found: Iterable[Usage], quotas: Iterable[Quota], sees: Callable[[str], bool]) -> list[dict[str, Any]]:
+def prefix_rows(usages: Iterable[Usage], quotas: Iterable[Quota], sees: Callable[[str], bool]) -> list[dict[str, Any]]:
     """Return the rows of the status page's table of prefixes, largest first. They combine the first `SHOWN_MAX` groups
     of keys and the first `SHOWN_MAX` quotas that the caller may see."""
-    groups = {each.prefix: each for each in found if sees(each.prefix)}
-    limits = {each.prefix: each for each in quotas if sees(each.prefix)}
+    groups = {each.prefix: each for each in usages if sees(each.prefix)}
+    quota_by_prefix = {each.prefix: each for each in quotas if sees(each.prefix)}
     pairs: list[tuple[Usage | None, Quota | None]] = []
-    shown = list(groups)[:SHOWN_MAX] + list(limits)[:SHOWN_MAX]
-    for prefix in dict.fromkeys(shown):
+    shown_prefixes = list(groups)[:SHOWN_MAX] + list(quota_by_prefix)[:SHOWN_MAX]
+    for prefix in dict.fromkeys(shown_prefixes):
         group = groups.get(prefix)
-        quota = limits.get(prefix)
+        quota = quota_by_prefix.get(prefix)
         # The group "" has the keys without a slash, but the quota "" is for all keys.
         pairs += [(group, quota)] if prefix else [(group, None), (None, quota)]
     rows = []
     for group, quota in pairs:
-        if either := group or quota:
+        if group_or_quota := group or quota:
             rows.append(
                 {
-                    "prefix": either.prefix,
+                    "prefix": group_or_quota.prefix,
                     "keys": group and group.keys,
-                    "used_bytes": either.used_bytes,
+                    "used_bytes": group_or_quota.used_bytes,
                     "quota": quota and asdict(quota),
                 }
             )

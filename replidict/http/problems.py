@@ -127,7 +127,7 @@ async def _handle(_request: Request, error: Exception) -> Response:
         return error.response()
     if isinstance(error, ClientDisconnect):
         return Problem("malformed-request", "the client hung up before its request was complete").response()
-    return Problem("internal", "this should not happen; the log of the node says more").response()
+    return Problem("internal", "an unexpected error has occurred: see the node's log").response()
 
 
 HANDLERS = dict.fromkeys([HTTPException, errors.ReplidictError, Problem, ClientDisconnect, Exception], _handle)

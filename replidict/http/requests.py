@@ -64,12 +64,12 @@ def key_of(request: Request, max_bytes: int) -> str:
     """Return the key in the path."""
     segments = request.scope.get("root_path", "").count("/") + 2  # those before the key: the mount point and "/kv/"
     raw_path = request.scope["raw_path"].partition(b"?")[0]
-    raw = raw_path.split(b"/", segments)
-    if len(raw) <= segments:
+    parts = raw_path.split(b"/", segments)
+    if len(parts) <= segments:
         raise HTTPException(404)  # for instance /kv%2Fname, where the slash does not separate segments
-    _check_escapes("the key", raw[-1])
+    _check_escapes("the key", parts[-1])
     try:
-        key = unquote_to_bytes(raw[-1]).decode()
+        key = unquote_to_bytes(parts[-1]).decode()
     except UnicodeDecodeError as error:
         raise Problem("bad-argument", f"the key, percent-decoded, is not UTF-8: {error}") from None
     if len(encode_key(key)) > max_bytes:
@@ -90,15 +90,15 @@ def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
         pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query), errors="strict", max_num_fields=16)
     except ValueError as error:
         raise Problem("bad-argument", f"the query can't be read: {error}") from None
-    found: dict[str, str] = {}
+    parameters: dict[str, str] = {}
     for name, value in pairs:
         if name not in known:
             allowed = f"this request takes {', '.join(sorted(known))}" if known else "this request takes none"
             raise Problem("bad-argument", f"unknown parameter {name[:40]!r}: {allowed}")
-        if name in found:
+        if name in parameters:
             raise Problem("bad-argument", f"{name} is given twice")
-        found[name] = value
-    return found
+        parameters[name] = value
+    return parameters
 
 
 def _check_escapes(what: str, data: bytes) -> None:
@@ -199,21 +199,21 @@ class Condition:
 
     def holds(self, revision: int | None) -> bool:
         """Return whether the condition holds for a key with this revision. `revision` is None if the key is absent."""
-        named = any(text == str(revision) and (self.negated or not weak) for weak, text in self.tags)
-        matches = revision is not None and (named or not self.tags)
+        is_listed = any(text == str(revision) and (self.negated or not weak) for weak, text in self.tags)
+        matches = revision is not None and (is_listed or not self.tags)
         return matches is not self.negated
 
 
 def condition_of(request: Request) -> Condition | None:
     """Return the condition of the request, or None if it has none."""
-    found = [
+    conditions = [
         _condition(name, negated, ", ".join(request.headers.getlist(name)))
         for name, negated in (("If-Match", False), ("If-None-Match", True))
         if name in request.headers
     ]
-    if len(found) > 1:
+    if len(conditions) > 1:
         raise Problem("bad-argument", "give If-Match or If-None-Match, not both")
-    return found[0] if found else None
+    return conditions[0] if conditions else None
 
 
 def _condition(name: str, negated: bool, text: str) -> Condition:
@@ -286,15 +286,15 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
 def transaction_of(body: bytes) -> TransactionBody:
     """Parse the body of a transaction request. Raises `Problem` if it is invalid."""
     try:
-        asked = msgspec.convert(_parse_strictly(body), TransactionBody)
+        transaction = msgspec.convert(_parse_strictly(body), TransactionBody)
     except (ValueError, RecursionError) as error:  # msgspec's and json's errors are ValueErrors
         raise Problem("bad-argument", f"the body is not a valid transaction: {error}") from None
-    for part in (*asked.compare, *asked.operations):
+    for part in (*transaction.compare, *transaction.operations):
         if not is_utf8(part.key):
             raise Problem("bad-argument", f"the key {part.key[:40]!r} is not UTF-8")
-    for compare in asked.compare:
+    for compare in transaction.compare:
         _check_compare(compare)
-    return asked
+    return transaction
 
 
 def _check_compare(compare: Compare) -> None:
@@ -313,10 +313,10 @@ def _parse_strictly(body: bytes) -> Any:
 
 
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        raise ValueError("an object has a member twice")
-    return found
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        raise ValueError("an object has a member twice: each name must be unique")
+    return members
 
 
 def _refuse_constant(name: str) -> Any:

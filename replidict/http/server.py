@@ -68,21 +68,21 @@ def listening(address: str) -> socket.socket:
     if not colon or not (port.isascii() and port.isdigit() and int(port) < 65536):
         raise ReplidictError(f"bad address {address!r}: must be ':8001' or 'host:8001'")
     try:
-        found = socket.getaddrinfo(host or "127.0.0.1", int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        infos = socket.getaddrinfo(host or "127.0.0.1", int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except (OSError, UnicodeError) as error:  # UnicodeError: a label of the host name is empty or too long
         raise ReplidictError(f"can't listen on {address}: {error}") from error
-    family, _, _, _, target = min(found, key=lambda each: each[0] != socket.AF_INET)  # prefer IPv4 for localhost
+    family, _, _, _, target = min(infos, key=lambda each: each[0] != socket.AF_INET)  # prefer IPv4 for localhost
     # asyncio sets TCP_NODELAY only on sockets with an explicit protocol
-    bound = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
-        listen_alone(bound)
+        listen_alone(sock)
         if target[0] == "::":  # also accept IPv4, whatever the system's default is
-            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, False)
-        bound.bind(target)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, False)
+        sock.bind(target)
     except OSError as error:
-        bound.close()
+        sock.close()
         raise ReplidictError(f"can't listen on {address}: {error}") from error
-    return bound
+    return sock
 
 
 def token_of(file: Path | None) -> str | None:
@@ -92,12 +92,12 @@ def token_of(file: Path | None) -> str | None:
     """
     source = "REPLIDICT_HTTP_TOKEN" if file is None else str(file)
     try:
-        saved = os.environ.get("REPLIDICT_HTTP_TOKEN") if file is None else file.read_bytes()
+        raw_token = os.environ.get("REPLIDICT_HTTP_TOKEN") if file is None else file.read_bytes()
     except OSError as error:
         raise SecurityError(f"{source}: can't read the token for HTTP: {error}") from error
-    if saved is None:
+    if raw_token is None:
         return None
-    token = token_text(saved)
+    token = token_text(raw_token)
     if len(token) < TOKEN_MIN_BYTES or not all("!" <= char <= "~" for char in token):
         raise SecurityError(
             f"{source}: a token for HTTP has at least {TOKEN_MIN_BYTES} characters of ASCII, and no spaces: make one "
@@ -124,7 +124,7 @@ class _Server(uvicorn.Server):
 
     @override
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        def report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
             """Handle an error that asyncio reports. If connections can't be accepted, there may be thousands of errors
             per second, so only a few of them are logged."""
             if isinstance(error := context.get("exception"), OSError) and "accept" in context["message"]:
@@ -132,10 +132,10 @@ class _Server(uvicorn.Server):
             else:
                 loop.default_exception_handler(context)
 
-        asyncio.get_running_loop().set_exception_handler(report)
+        asyncio.get_running_loop().set_exception_handler(handle_exception)
         await super().startup(sockets)
-        for bound in sockets or ():
-            bound.listen(BACKLOG)  # asyncio has set the backlog to `ACCEPTS_AT_ONCE`
+        for sock in sockets or ():
+            sock.listen(BACKLOG)  # asyncio has set the backlog to `ACCEPTS_AT_ONCE`
 
     @override
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -269,7 +269,7 @@ class _Signals:
     def __init__(self, name: str) -> None:
         self._name = name
         self._opened: tuple[ReplicatedDict[Any, Any], HttpServer] | None = None
-        self._renewed = False
+        self._reload_when_open = False
         self._requests = StopRequests()
         for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
@@ -286,7 +286,7 @@ class _Signals:
         stop `server`."""
         self._opened = d, server
         d.on_stop(self._stop)
-        if self._renewed:
+        if self._reload_when_open:
             self._read_certificates()
 
     def _stop(self, *_: object) -> None:
@@ -300,7 +300,7 @@ class _Signals:
 
     def _read_certificates(self, *_: object) -> None:
         if self._opened is None:
-            self._renewed = True
+            self._reload_when_open = True
             return
         try:
             if read_certificates(self._opened[0]):
@@ -316,11 +316,11 @@ def _share(name: str, d: ReplicatedDict[Any, Any]) -> None:
         logger.warning("%s: no other process on this machine can use this node: %s", name, error)
 
 
-def _serve(name: str, d: ReplicatedDict[Any, Any], server: HttpServer, at: str) -> None:
+def _serve(name: str, d: ReplicatedDict[Any, Any], server: HttpServer, http_address: str) -> None:
     server.start()
-    serves = f"HTTP on http://{at}, the other nodes on {d.status().address}"
-    logger.info("%s: %s", name, serves)
-    notify("READY=1", f"STATUS={serves}")
+    description = f"HTTP on http://{http_address}, the other nodes on {d.status().address}"
+    logger.info("%s: %s", name, description)
+    notify("READY=1", f"STATUS={description}")
     while not server.wait(CHECK_INTERVAL):  # on Windows, signals are handled only between waits
         pass
     if d.status().role in ("stopped", "removed"):

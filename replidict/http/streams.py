@@ -66,7 +66,7 @@ class EventStream(StreamingResponse):
     def __init__(self, events: AsyncGenerator[str], ended: Callable[[], None]) -> None:
         super().__init__(events, headers=HEADERS, media_type=MEDIA_TYPE)
         self._events = events
-        self._ended = ended
+        self._on_ended = ended
 
     @override
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -74,11 +74,11 @@ class EventStream(StreamingResponse):
         try:
             await super().__call__(scope, receive, send)
         finally:
-            self._ended()
+            self._on_ended()
             await self._events.aclose()
 
 
-def _denied(error: AccessDenied) -> str:
+def _denied_event(error: AccessDenied) -> str:
     return f"event: access-denied\ndata: {json.dumps(str(error))}\n\n"
 
 
@@ -111,10 +111,10 @@ class Watches:
     def __init__(self, values: StoredValues) -> None:
         self._dict = values.stored
         self._values = values
-        self._open = Shares()
+        self._streams = Shares()
 
     async def watch(self, request: Request) -> Response:
-        """GET /watch."""
+        """GET /watch: open a stream of the changes that the caller may see, after a revision or from now on."""
         parameters = parameters_of(request, {"prefix", "after"})
         after = request.headers.get("Last-Event-ID", parameters.get("after"))
         if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
@@ -125,14 +125,16 @@ class Watches:
         caller = caller_of(request)
         prefix = parameters.get("prefix", "")
         watch = self._dict.aio.watch(prefix=prefix, after=None if after is None else int(after))
-        if not self._open.take(caller.token_id, MAX_WATCHES):
+        if not self._streams.take(caller.token_id, MAX_WATCHES):
             watch.close()
-            raise Problem("busy", f"{self._open.total} clients watch this node, which is the limit: try another node")
+            raise Problem(
+                "busy", f"{self._streams.total} clients watch this node, which is the limit: try another node"
+            )
         if caller.visible(prefix) != [prefix]:
             limit_to(watch, caller.sees_key)
-        return EventStream(self._events(watch, caller), partial(self._open.give_back, caller.token_id))
+        return EventStream(self._events(watch, caller), partial(self._streams.give_back, caller.token_id))
 
-    async def _next(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
+    async def _next_event(self, watch: Watch[str, Any], caller: Caller, seconds: float) -> str | None:
         """Return the event for the next change, or None after `seconds`. The token is checked meanwhile."""
         deadline = time.monotonic() + seconds
         while True:
@@ -140,8 +142,12 @@ class Watches:
             await caller.check_valid()
             if change is not None:
                 caller.check_room()
-                stored = (data for event in change.events for data in (event.value, event.previous) if data is not None)
-                data = await self._values.convert(stored, partial(_data, change, self._values.decode, caller.untrusted))
+                encoded = (
+                    data for event in change.events for data in (event.value, event.previous) if data is not None
+                )
+                data = await self._values.convert(
+                    encoded, partial(_change_as_json, change, self._values.decode, caller.untrusted)
+                )
                 caller.check_room()
                 return f"id: {change.revision}\ndata: {data}\n\n"
             if (seconds := deadline - time.monotonic()) <= 0:
@@ -153,7 +159,7 @@ class Watches:
         try:
             async with watch:
                 while True:
-                    event = await self._next(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
+                    event = await self._next_event(watch, caller, 0 if last_id < 0 else HEARTBEAT_SECONDS)
                     if event is not None:
                         yield event
                     else:  # a heartbeat, with an id if the revision has changed, so that the client resumes there
@@ -164,25 +170,25 @@ class Watches:
         except EncodingError as error:
             yield f"event: error\ndata: {json.dumps(str(error))}\n\n"
         except AccessDenied as error:
-            yield _denied(error)
+            yield _denied_event(error)
         except Problem as problem:
             yield f": {problem}\n\n"
         except ReplidictError:
             yield ": this node has stopped\n\n"
 
 
-def _data(change: Change[str, bytes], decode: Callable[[object, bytes], Any], untrusted: bool) -> str:
+def _change_as_json(change: Change[str, bytes], decode: Callable[[object, bytes], Any], untrusted: bool) -> str:
     events = []
     for event in change.events:
         fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            fields["value"] = _shown(event.value, decode, untrusted, fields)
-        fields["previous"] = _shown(event.previous, decode, untrusted, fields)
+            fields["value"] = _value_as_json(event.value, decode, untrusted, fields)
+        fields["previous"] = _value_as_json(event.previous, decode, untrusted, fields)
         events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(
+def _value_as_json(
     data: bytes | None, decode: Callable[[object, bytes], Any], untrusted: bool, fields: dict[str, object]
 ) -> Json:
     """Return a stored value as JSON. If that is impossible, return null and add the reason to `fields`. Unless
@@ -292,11 +298,11 @@ class Live:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict = d
-        self._asking = Bulkhead("page", 3, 3)
-        self._counting = Bulkhead("prefixes", 1, 1)
-        self._open = Shares()
+        self._asking = Bulkhead("page", threads=3, waiting=3)
+        self._counting = Bulkhead("prefixes", threads=1, waiting=1)
+        self._streams = Shares()
         self._tasks: list[asyncio.Task[None]] = []
-        self._next: asyncio.Future[_Page | None]
+        self._next_page: asyncio.Future[_Page | None]
         self._members: tuple[Member, ...] = ()
         self._programs: list[ProgramInfo] | None = None
         self._prefixes = LargestPrefixes(d)
@@ -307,45 +313,50 @@ class Live:
         self._counting.close()
 
     async def live(self, request: Request) -> Response:
-        """GET /live."""
+        """GET /live: open a stream of the status page's data. All streams share the tasks that poll the node."""
         parameters_of(request, set())
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
         caller = caller_of(request)
-        if not self._open.take(caller.token_id, MAX_PAGES):
-            raise Problem("busy", f"{self._open.total} status pages are open, which is the limit: try another node")
-        if self._open.total == 1:  # the first stream starts the polling
-            self._next = asyncio.get_running_loop().create_future()
+        if not self._streams.take(caller.token_id, MAX_PAGES):
+            raise Problem("busy", f"{self._streams.total} status pages are open, which is the limit: try another node")
+        if self._streams.total == 1:  # the first stream starts the polling
+            self._next_page = asyncio.get_running_loop().create_future()
             self._members = ()
             self._programs = None
-            asked = asyncio.Event()
-            polls = self._poll_members(asked), self._poll_programs(), self._poll_prefixes(), self._poll_node(asked)
+            members_polled = asyncio.Event()
+            polls = (
+                self._poll_members(members_polled),
+                self._poll_programs(),
+                self._poll_prefixes(),
+                self._poll_node(members_polled),
+            )
             # They act for no caller, so they get a new context.
             self._tasks = [asyncio.create_task(poll, context=contextvars.Context()) for poll in polls]
-        return EventStream(self._events(caller), partial(self._ended, caller))
+        return EventStream(self._events(caller), partial(self._on_ended, caller))
 
-    def _ended(self, caller: Caller) -> None:
-        self._open.give_back(caller.token_id)
-        if self._open.total == 0:
+    def _on_ended(self, caller: Caller) -> None:
+        self._streams.give_back(caller.token_id)
+        if self._streams.total == 0:
             for task in self._tasks:
                 task.cancel()
 
     async def _events(self, caller: Caller) -> AsyncGenerator[str]:
         try:
             while True:
-                page = await asyncio.shield(self._next)
+                page = await asyncio.shield(self._next_page)
                 await caller.check_valid()
                 if page is not None:
                     yield page.event_for(caller)
         except AccessDenied as error:
-            yield _denied(error)
+            yield _denied_event(error)
         except ReplidictError:  # the token can't be checked
             yield ": this node has stopped\n\n"
 
-    async def _poll_members(self, asked: asyncio.Event) -> None:
+    async def _poll_members(self, members_polled: asyncio.Event) -> None:
         while True:
             self._members = await self._call_or_keep(self._members, self._dict.members)
-            asked.set()
+            members_polled.set()
             await asyncio.sleep(EVERY)
 
     async def _poll_programs(self) -> None:
@@ -359,16 +370,16 @@ class Live:
                 await self._counting.run(self._prefixes.refresh, WITHIN)
             await asyncio.sleep(EVERY)
 
-    async def _poll_node(self, members_asked: asyncio.Event) -> None:
+    async def _poll_node(self, members_polled: asyncio.Event) -> None:
         """Publish a new page to all streams every `EVERY` seconds, or sooner if the leader or a connection changes."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(READ_WITHIN):
-                await members_asked.wait()
+                await members_polled.wait()
         page: _Page | None = None
         while True:
             page = await self._call_or_keep(page, self._describe)
-            self._next.set_result(page)
-            self._next = asyncio.get_running_loop().create_future()
+            self._next_page.set_result(page)
+            self._next_page = asyncio.get_running_loop().create_future()
             await self._wait_for_change()
 
     async def _wait_for_change(self) -> None:
@@ -381,11 +392,11 @@ class Live:
         status = self._dict.status()
         return status.term, status.leader, status.role, status.connected, self._members != ()
 
-    async def _call_or_keep(self, before: Any, call: Callable[[], Any]) -> Any:
-        """Run `call` in a thread. Returns its result, or `before` if it fails."""
+    async def _call_or_keep(self, fallback: Any, call: Callable[[], Any]) -> Any:
+        """Run `call` in a thread. Returns its result, or `fallback` if it fails."""
         with contextlib.suppress(Problem, ReplidictError):
             return await self._asking.run(call, WITHIN)
-        return before
+        return fallback
 
     def _describe(self) -> _Page:
         """Collect the data of the page. This may block, so it runs in a thread."""
@@ -413,25 +424,25 @@ class Live:
     def _describe_queues(self) -> tuple[dict[str, JobCounts], list[dict[str, Any]]]:
         """Return the counts of the queues, and the oldest failed jobs. The values of the jobs are left out."""
         queues: dict[str, JobCounts] = {}
-        failed: list[dict[str, Any]] = []
+        failed_jobs: list[dict[str, Any]] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
             queues = self._dict.queues(timeout=READ_WITHIN)
             for prefix, counts in queues.items():
-                if limit := min(counts.failed, MAX_FAILED_PER_QUEUE, MAX_FAILED - len(failed)):
-                    failed += [
+                if limit := min(counts.failed, MAX_FAILED_PER_QUEUE, MAX_FAILED - len(failed_jobs)):
+                    failed_jobs += [
                         {"prefix": prefix, "number": job.number, "attempts": job.attempts, "error": job.error}
                         for job in failed_jobs_of(self._dict, prefix, limit, READ_WITHIN)
                     ]
-        return queues, failed
+        return queues, failed_jobs
 
     def _describe_schedules(self, queues: dict[str, JobCounts]) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = []
+        rows: list[dict[str, Any]] = []
         with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
             for prefix in islice(queues, MAX_QUEUES):
-                if limit := min(MAX_SCHEDULES_PER_QUEUE, MAX_SCHEDULES - len(found)):
+                if limit := min(MAX_SCHEDULES_PER_QUEUE, MAX_SCHEDULES - len(rows)):
                     schedules = schedules_of(self._dict, prefix, limit, READ_WITHIN)
-                    found += [{"prefix": prefix, **schedule} for schedule in schedules]
-        return found
+                    rows += [{"prefix": prefix, **schedule} for schedule in schedules]
+        return rows
 
 
 # -- static files -----------------------------------------------------------------------------------------------------

@@ -27,8 +27,8 @@ class StoredValues:
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self.stored, self.decode = undecoded(for_serving(d))
-        self._for_tokens = Bulkhead("converting for tokens", 2, 254)
-        self._for_others = Bulkhead("converting", 2, sys.maxsize)
+        self._for_tokens = Bulkhead("converting for tokens", threads=2, waiting=254)
+        self._for_others = Bulkhead("converting", threads=2, waiting=sys.maxsize)
 
     def close(self) -> None:
         """Start no further conversions in threads."""

@@ -65,7 +65,9 @@ class ClusterAdmin:
         """Add or remove a member, and wait until the change is committed. If that fails, the error says why."""
         if isinstance(change, AddMember):
             self.check_address(change.address)
-        self._repeat(change, seconds, lambda verdict, lost: verdict == "done" or (verdict == "absent" and lost))
+        self._ask_until_made(
+            change, seconds, lambda verdict, maybe_made: verdict == "done" or (verdict == "absent" and maybe_made)
+        )
 
     def _with_name(self, change: Change) -> Change | None:
         """Return the change with its address replaced by the name under which the engine knows that member.
@@ -81,8 +83,8 @@ class ClusterAdmin:
             return None
         if (name := state.member_at(address)) is not None:
             return replace(change, address=name)
-        if (moved := state.shown().get(address)) is not None:
-            raise ReplidictError(f"{address} is not a member: the member that was there has moved to {moved}")
+        if (new_address := state.shown().get(address)) is not None:
+            raise ReplidictError(f"{address} is not a member: the member that was there has moved to {new_address}")
         return change
 
     def check_address(self, address: str) -> None:
@@ -104,49 +106,49 @@ class ClusterAdmin:
         """Transfer leadership to the member `to`, or to any other voter if `to` is None, and wait until this node knows
         the new leader. If that fails, the error says why."""
         state = self._node.engine.state
-        before = state.leader
+        old_leader = state.leader
 
-        def handed_over(verdict: Verdict, lost: bool) -> bool:
-            nonlocal before
-            before = before or state.leader
+        def has_new_leader(verdict: Verdict, maybe_made: bool) -> bool:
+            nonlocal old_leader
+            old_leader = old_leader or state.leader  # there may have been no leader at first
             if state.leader is None:
                 return False
-            return state.leader == state.member_at(to) if to else state.leader != before
+            return state.leader == state.member_at(to) if to else state.leader != old_leader
 
-        self._repeat(TransferTo(to), seconds, handed_over)
+        self._ask_until_made(TransferTo(to), seconds, has_new_leader)
 
-    def _repeat(self, change: Change, seconds: float, is_made: Callable[[Verdict, bool], bool]) -> None:
+    def _ask_until_made(self, change: Change, seconds: float, is_made: Callable[[Verdict, bool], bool]) -> None:
         """Ask the leader for a change until `is_made` returns True. `is_made` gets the leader's latest verdict, and
-        whether any request so far may have had an effect."""
+        `maybe_made`: whether any request so far may have had an effect."""
         deadline = clock() + seconds
-        lost = False  # whether a request may have had an effect
+        maybe_made = False
         why = NO_LEADER
         answer = None
-        named = None
+        named_change = None
 
-        def request() -> Change | None:
-            nonlocal named
-            if named is None or not lost:  # after a change, the address might belong to another member
-                named = self._with_name(change)
-            return named
+        def next_request() -> Change | None:
+            nonlocal named_change
+            if named_change is None or not maybe_made:  # after a change, the address might belong to another member
+                named_change = self._with_name(change)
+            return named_change
 
         self._check_running()
         while True:
-            answer = self._ask_leader(change, request, deadline, lost, answer)
-            verdict, why = answer or ("lost", why)
-            lost = lost or verdict in ("lost", "done")
-            if is_made(verdict, lost):
+            answer = self._ask_leader(change, next_request, deadline, maybe_made, answer)
+            verdict, why = answer or ("lost", why)  # no answer counts as a lost request
+            maybe_made = maybe_made or verdict in ("lost", "done")
+            if is_made(verdict, maybe_made):
                 return
             if verdict in ("absent", "never"):
                 raise ReplidictError(self._explain(change, why))
             time.sleep(RETRY_PAUSE)
             # Check again, because leadership may have been transferred during the pause. Another request would make the
             # new leader transfer it once more.
-            if is_made(verdict, lost):
+            if is_made(verdict, maybe_made):
                 return
             if clock() >= deadline:
                 break
-        if lost:
+        if maybe_made:
             why = f"it was not confirmed within {rounded(seconds)} s, so it may or may not be made, now or later"
             raise OutcomeUnknown(f"{self._explain(change, why)}: check the members, or ask again, which is safe")
         if self._node.waiting_for is not None:
@@ -161,36 +163,36 @@ class ClusterAdmin:
     def _ask_leader(
         self,
         change: Change,
-        request: Callable[[], Change | None],
+        next_request: Callable[[], Change | None],
         deadline: float,
-        lost: bool,
-        previous: tuple[Verdict, str] | None,
+        maybe_made: bool,
+        previous_answer: tuple[Verdict, str] | None,
     ) -> tuple[Verdict, str] | None:
         """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time.
 
-        `request` returns the message to send, or None if there is no leader yet. `lost` says whether an earlier request
-        may have had an effect. If no time is left to ask again, the `previous` answer is returned, because it tells the
-        user more than a timeout would.
+        `next_request` returns the message to send, or None if there is no leader yet. `maybe_made` says whether an
+        earlier request may have had an effect. If no time is left to ask again, `previous_answer` is returned, because
+        it tells the user more than a timeout would.
         """
         engine = self._node.engine
-        begun = False
+        has_asked = False
 
         def ask(answer: Callable[[tuple[Verdict, str]], None]) -> None:
-            nonlocal begun
-            begun = True
-            if (named := request()) is None:
+            nonlocal has_asked
+            has_asked = True
+            if (named_change := next_request()) is None:
                 answer(("later", NO_LEADER))
             else:
-                engine.reconfiguration.ask(named, lambda verdict, why: answer((verdict, why)))
+                engine.reconfiguration.ask(named_change, lambda verdict, why: answer((verdict, why)))
 
         try:
-            return self._ask(ask, deadline)
+            return self._ask_in_node_thread(ask, deadline)
         except (ClosedError, StorageError) as error:
             state = engine.state
             removes_itself = isinstance(change, RemoveMember) and state.member_at(change.address) == state.address
             if removes_itself and isinstance(error, RemovedError):
                 return "done", ""
-            if not begun and not lost:
+            if not has_asked and not maybe_made:
                 raise
             raise outcome_unknown(
                 error,
@@ -198,11 +200,11 @@ class ClusterAdmin:
                 + f": check the members on another node ({error})",
             ) from error
         except NotCommitted:  # the node was too busy to ask
-            if lost:
+            if maybe_made:
                 return None
-            if previous is None:
+            if previous_answer is None:
                 raise
-            return previous
+            return previous_answer
 
     def admit(self, address: str, node_id: str, voter: bool, seconds: float, voter_count: int = 0) -> MemberSet:
         """Add a node that asks to join. Returns the members, including the new one."""
@@ -227,45 +229,47 @@ class ClusterAdmin:
     def members_and_delays(self) -> tuple[tuple[Member, ...], dict[str, tuple[float, float]]]:
         """Return the members, and the `MembersReply.delays` by address."""
         engine = self._node.engine
-        within = REPORT_WITHIN * engine.state.options.election_timeout
-        reply: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
+        timeout = REPORT_WITHIN * engine.state.options.election_timeout
+        reply: MembersReply | None = self._ask_in_node_thread(engine.reconfiguration.ask_progress, clock() + timeout)
         progress, digests = ({}, {}) if reply is None else (reply.progress or {}, reply.digests)
-        known = engine.state.members
+        members = engine.state.members
         leader = engine.state.leader
         down_here = engine.links.down()
         down_for_leader = {} if reply is None else reply.links_down
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.state.address] = self._node.feature_level.release
-        shown = {name: name for name in known.all} | engine.state.shown()
+        address_of = {name: name for name in members.all} | engine.state.shown()
         changes = engine.state.changes()
         zones = engine.autopilot.zones()
 
-        def member(address: str) -> Member:
-            match_index, last_contact = progress.get(address, (None, None))
-            digest = digests.get(address)
-            release = releases.get(address)
-            down = {*down_here.get(address, ()), *down_for_leader.get(address, ())}
+        def describe(name: str) -> Member:
+            match_index, last_contact = progress.get(name, (None, None))
+            digest = digests.get(name)
+            release = releases.get(name)
+            links_down = {*down_here.get(name, ()), *down_for_leader.get(name, ())}
             return Member(
-                shown[address],
-                address in known.voters,
-                address == leader,
+                address_of[name],
+                name in members.voters,
+                name == leader,
                 match_index,
                 last_contact,
                 None if release is None else release.version,
                 None if digest is None else digest.digest.hex(),
                 None if digest is None else digest.index,
-                tuple(sorted(shown.get(name, name) for name in down)),
-                standby=address in known.standbys,
-                last_change=next((each for each in reversed(changes) if each.address == shown[address]), None),
-                zone=zones.get(address),
-                round_trip=None if reply is None else reply.round_trips.get(address),
+                tuple(sorted(address_of.get(peer, peer) for peer in links_down)),
+                standby=name in members.standbys,
+                last_change=next((each for each in reversed(changes) if each.address == address_of[name]), None),
+                zone=zones.get(name),
+                round_trip=None if reply is None else reply.round_trips.get(name),
             )
 
-        names = sorted(known.all, key=shown.__getitem__)
+        names = sorted(members.all, key=address_of.__getitem__)
         delays = {} if reply is None else reply.delays
-        return tuple(map(member, names)), {shown[name]: delays[name] for name in names if name in delays}
+        return tuple(map(describe, names)), {address_of[name]: delays[name] for name in names if name in delays}
 
-    def _ask(self, ask: Callable[[Callable[[Answered], None]], None], deadline: float) -> Answered | None:
+    def _ask_in_node_thread(
+        self, ask: Callable[[Callable[[Answered], None]], None], deadline: float
+    ) -> Answered | None:
         """Run `ask` in the node's thread, and wait for the answer. `ask` receives a callback and must call it with the
         answer. Returns the answer, or None if the deadline passes first.
 
@@ -280,12 +284,12 @@ class ClusterAdmin:
             answers.append(answer)
             answered.set()
 
-        begun = self._node.call(lambda: ask(on_reply))
+        call = self._node.call(lambda: ask(on_reply))
         try:
-            begun.result(timeout=max(deadline - clock(), 0.0))
+            call.result(timeout=max(deadline - clock(), 0.0))
         except TimeoutError:
             reraise_signal()
-            if begun.withdraw():
+            if call.withdraw():
                 raise NotCommitted(f"{self._node.engine.address} was too busy to send the request in time") from None
         while not answered.wait(min(0.25, max(deadline - clock(), 0.0))):
             if clock() >= deadline or self._node.failure is not None:

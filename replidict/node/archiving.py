@@ -63,7 +63,7 @@ class _Pending(NamedTuple):
     since: float
 
 
-class _View(NamedTuple):
+class _NodeState(NamedTuple):
     """What the node's thread has reported."""
 
     applied: int
@@ -86,14 +86,14 @@ class Archiving(HelperThread):
         self._tick = min(max(self._interval / 4, TICK[0]), TICK[1])
         self._announcement_ttl = 3 * TICK[1] + 4 * options.election_timeout  # how long a peer's `Archived` is valid
         self._log_throttle = LogThrottle(node.engine.address)
-        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._new_worker()
-        self._give_up_after = GIVE_UP_AFTER
+        self._abandon_after = GIVE_UP_AFTER
         self._upload_at = -inf
         self._fill_at = inf
         self._lag_logged_at = -inf
         self._problem: str | None = None  # why the last job has failed
-        self._archived = 0  # as in `Archived`
+        self._archived_index = 0  # this and the next two are the fields of `Archived`
         self._gap = 0
         self._needs_log_after = 0
         self._gap_tried = 0  # written by the worker
@@ -102,14 +102,14 @@ class Archiving(HelperThread):
         self._row_changes = 0
         self._opened_at = clock()
         self._observed_at = self._opened_at
-        self._seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
+        self._counts_seen = (-1, 0)  # nothing is known about the archive at first, so that counts as a change
         self._pending: deque[_Pending] = deque()
         history.keep_for_archive(0)
         node.observers += (self,)
 
     def _new_worker(self) -> None:
         self._uploader = self._new_uploader()
-        self._doubts = 0  # the last value of `Uploader.doubts` that was seen
+        self._doubts_seen = 0  # `Uploader.doubts` counts how often the archive may have lost something
         self._jobs: SimpleQueue[Call[None] | None] = SimpleQueue()
         self._worker = OwnThread(partial(_work, self._jobs), f"{OWN_THREADS}upload")
         self._job: Call[None] | None = None
@@ -118,13 +118,13 @@ class Archiving(HelperThread):
 
     def lag(self) -> float:
         """Return `Status.archive_lag`."""
-        # Read `_seen` before `_pending`, because the node's thread writes them in the opposite order.
-        since = self._observed_at if self._seen != self._changes() else None
+        # Read `_counts_seen` before `_pending`, because the node's thread writes them in the opposite order.
+        since = self._observed_at if self._counts_seen != self._change_counts() else None
         with suppress(IndexError):
             since = self._pending[0].since
         return 0.0 if since is None else max(clock() - since, LEAST_LAG)
 
-    def _changes(self) -> tuple[int, int]:
+    def _change_counts(self) -> tuple[int, int]:
         return self._node.machine.revision, self._row_changes
 
     def finish(self) -> None:
@@ -134,7 +134,7 @@ class Archiving(HelperThread):
         if (finished := self._finished) is None or finished.is_set:  # else another thread is closing the node, too
             finished = Latch()
             self._finished = finished
-        self._wakes.put(None)
+        self._wakeups.put(None)
         if self._stopping.is_set or finished.wait(FINISH_WITHIN):
             return
         if self.lag():
@@ -156,7 +156,7 @@ class Archiving(HelperThread):
     def stop(self) -> None:
         super().stop()
         self._uploader.stop()
-        self._wakes.put(None)
+        self._wakeups.put(None)
 
     # -- in the node's thread -----------------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class Archiving(HelperThread):
         """Count a snapshot as a change."""
         self._row_changes += 1
 
-    def _observe(self, is_healthy: bool) -> _View:
+    def _observe(self, is_healthy: bool) -> _NodeState:
         """Work out what the archive lacks, and whether this node may upload. If it may, and its uploads are healthy,
         tell the peers how far the archive reaches, so that they don't upload."""
         node = self._node
@@ -179,47 +179,47 @@ class Archiving(HelperThread):
         now = clock()
         self._note_changes(now)
         is_next_in_line = self._read_announcements(now)
-        self._archived = max(self._archived, self._uploader.reached)
+        self._archived_index = max(self._archived_index, self._uploader.reached)
         self._needs_log_after = max(self._needs_log_after, self._uploader.needs_log_after)
-        while self._pending and self._pending[0].until <= self._archived:
+        while self._pending and self._pending[0].until <= self._archived_index:
             self._pending.popleft()
 
         may_upload = (state.is_leader or is_next_in_line) and node.loaded_at is not None and self._uploader.is_ready()
         if may_upload and is_healthy:
-            reached = self._archived if self._pending else state.last_applied
-            message = Archived(state.term, reached, self._uploader.gap, self._needs_log_after)
+            archived_index = self._archived_index if self._pending else state.last_applied
+            message = Archived(state.term, archived_index, self._uploader.gap, self._needs_log_after)
             for peer in state.peers.values():
                 node.engine.outbox.send(peer, message)
         rank = sum(name < state.address for name in state.members.all)
-        return _View(state.last_applied, may_upload, rank)
+        return _NodeState(state.last_applied, may_upload, rank)
 
     def _note_changes(self, now: float) -> None:
         """Add to `_pending` if the dict has changed, or if the archive may have lost something."""
         applied = self._node.engine.state.last_applied
-        if (changes := self._changes()) != self._seen:
+        if (counts := self._change_counts()) != self._counts_seen:
             since = self._pending.pop().since if len(self._pending) >= PENDING_MAX else self._observed_at
             self._pending.append(_Pending(applied, since))
-        if (doubts := self._uploader.doubts) != self._doubts:
-            self._doubts = doubts
-            self._archived = 0
+        if (doubts := self._uploader.doubts) != self._doubts_seen:
+            self._doubts_seen = doubts
+            self._archived_index = 0
             if not self._pending:
                 self._pending.append(_Pending(applied, now))
-        self._seen = changes
+        self._counts_seen = counts
         self._observed_at = now
 
     def _read_announcements(self, now: float) -> bool:
-        """Take over the progress that peers have announced. Returns False if this node should leave the uploads to
-        one of them, or has not run for long enough to know."""
+        """Record the progress that peers have announced, and return whether this node is next in line to upload. It
+        isn't if a peer will upload, or if this node has not run for long enough to have heard from its peers."""
         state = self._node.engine.state
         is_closing = self._finished is not None
         is_next_in_line = is_closing or now >= self._opened_at + self._announcement_ttl
         for peer in state.peers.values():
-            received_at, announced = self._node.archived.get(peer.address, (-inf, None))
-            if announced is None or now >= received_at + self._announcement_ttl:
+            received_at, announcement = self._node.archived.get(peer.address, (-inf, None))
+            if announcement is None or now >= received_at + self._announcement_ttl:
                 continue
-            self._archived = max(self._archived, announced.index)
-            self._gap = max(self._gap, announced.gap)
-            self._needs_log_after = max(self._needs_log_after, announced.needs_log_after)
+            self._archived_index = max(self._archived_index, announcement.index)
+            self._gap = max(self._gap, announcement.gap)
+            self._needs_log_after = max(self._needs_log_after, announcement.needs_log_after)
             has_precedence = peer.address == state.leader or peer.address <= state.address
             peer_will_upload = peer.connected if is_closing else has_precedence
             if peer_will_upload:
@@ -229,13 +229,14 @@ class Archiving(HelperThread):
     # -- in this thread -----------------------------------------------------------------------------------------------
 
     def _repeat(self) -> None:
+        """Call `_step` regularly until this thread is stopped, and then stop the worker."""
         try:
             self._worker.start()
             while not self._stopping.is_set:
                 with suppress(ReplidictError):  # the node is stuck or has stopped, and reports that itself
                     self._step()
                 with suppress(Empty):
-                    self._wakes.get(timeout=self._tick)
+                    self._wakeups.get(timeout=self._tick)
         finally:
             self._uploader.stop()  # `stop` may have stopped an uploader that was replaced since
             self._jobs.put(None)
@@ -245,37 +246,37 @@ class Archiving(HelperThread):
 
     def _step(self) -> None:
         """Collect the outcome of the last job, and start the next one if it is due."""
-        finished = self._finished  # read this first, so that the view includes all writes before `finish`
+        finished = self._finished  # read this first, so that `node_state` includes all writes before `finish`
         has_failed = False
         if self._job is not None and self._job.done():
             has_failed = not self._end_job(self._job)
-        if finished is None and self._uploader.is_overdue(self._give_up_after):
+        if finished is None and self._uploader.is_overdue(self._abandon_after):
             self._replace_worker()
         is_healthy = self._problem is None and not self._uploader.is_overdue()
-        view = self._node.call_and_wait(partial(self._observe, is_healthy))
+        node_state = self._node.call_and_wait(partial(self._observe, is_healthy))
         self._history.keep_for_archive(self._needs_log_after)
-        self._log_lag(view)
+        self._log_lag(node_state)
         if finished is not None and not finished.is_set:
-            self._step_while_closing(view, has_failed, finished)
-        elif self._job is None and (job := self._next_job(view)) is not None:
+            self._step_while_closing(node_state, has_failed, finished)
+        elif self._job is None and (job := self._next_job(node_state)) is not None:
             self._begin_job(job)
 
-    def _step_while_closing(self, view: _View, has_failed: bool, finished: Latch) -> None:
+    def _step_while_closing(self, node_state: _NodeState, has_failed: bool, finished: Latch) -> None:
         """Upload the last changes and prune the archive. Sets `finished` when nothing more can be done."""
         if has_failed and self._pending:
             self._report_unfinished(str(self._problem))
         is_done = self._has_begun_last_job and self._job is None and not self._pending
-        if has_failed or is_done or not view.may_upload:
+        if has_failed or is_done or not node_state.may_upload:
             finished.set()
         elif self._job is None:
             if not self._has_begun_last_job:
-                self._uploader.tidy_at = -inf
+                self._uploader.tidy_at = -inf  # prune now, even if that is not due
             self._has_begun_last_job = True
-            upload = partial(self._upload, self._uploader, view.applied)
+            upload = partial(self._upload, self._uploader, node_state.applied)
             self._begin_job(upload if self._pending else self._uploader.tidy)
 
     def _begin_job(self, job: Callable[[], None]) -> None:
-        self._job = Call(job, partial(self._wakes.put, None))
+        self._job = Call(job, partial(self._wakeups.put, None))
         self._jobs.put(self._job)
 
     def _replace_worker(self) -> None:
@@ -285,28 +286,28 @@ class Archiving(HelperThread):
         self._new_worker()
         self._worker.start()
         self._uploader.doubts += 1
-        self._give_up_after *= 2
+        self._abandon_after *= 2
         self._note_problem("a request got no answer")
 
-    def _next_job(self, view: _View) -> Callable[[], None] | None:
+    def _next_job(self, node_state: _NodeState) -> Callable[[], None] | None:
         """Return the job that is due, if any: uploading comes first, then pruning, then filling a gap."""
         now = clock()
         uploader = self._uploader
-        if not view.may_upload:
+        if not node_state.may_upload:
             uploader.forget()  # another member changes the archive meanwhile
         elif self._pending:
             if now >= self._upload_at:
                 self._upload_at = now + self._interval - self._tick
-                return partial(self._upload, uploader, view.applied)
+                return partial(self._upload, uploader, node_state.applied)
             if self._problem is not None:
                 return None
-        if view.may_upload and now >= uploader.tidy_at:
+        if node_state.may_upload and now >= uploader.tidy_at:
             return uploader.tidy
-        has_new_gap = self._gap_tried < self._gap <= view.applied
+        has_new_gap = self._gap_tried < self._gap <= node_state.applied
         if not has_new_gap:
             self._fill_at = inf
             return None
-        self._fill_at = min(self._fill_at, now + view.rank * TICK[1])  # the members try one after the other
+        self._fill_at = min(self._fill_at, now + node_state.rank * TICK[1])  # the members try one after the other
         if now < self._fill_at:
             return None
         self._fill_at = now + max(self._interval, RETRY_AFTER)
@@ -320,7 +321,7 @@ class Archiving(HelperThread):
             if self._problem is not None:
                 logger.info("%s: the archive %s works again", self._node.engine.address, self._uploader)
             self._problem = None
-            self._give_up_after = GIVE_UP_AFTER
+            self._abandon_after = GIVE_UP_AFTER
             return True
         self._note_problem(str(error) if isinstance(error, ReplidictError | OSError) else repr(error))
         return False
@@ -332,7 +333,7 @@ class Archiving(HelperThread):
             text = f"could not update the archive {self._uploader}, and will try again. Writes go on: {self._problem}"
             self._log_throttle.log("the archive", clock(), text, logging.ERROR)
 
-    def _log_lag(self, view: _View) -> None:
+    def _log_lag(self, node_state: _NodeState) -> None:
         """Warn, at most once a minute, if the archive is falling behind although no upload has failed."""
         now = clock()
         lag = self.lag()
@@ -341,7 +342,7 @@ class Archiving(HelperThread):
             return
         if self._job is not None:
             why = "an upload is slow or hangs. Writes go on"
-        elif view.may_upload or self._node.loaded_at is None:
+        elif node_state.may_upload or self._node.loaded_at is None:
             return
         else:
             why = "see the log of the leader, and check that every member has archive="

@@ -79,7 +79,7 @@ class Backups:
         self._wall_clock = environment.wall_clock
         self._free_bytes = environment.free_bytes
         self._readers: list[int] = []  # the thread id of each backup that is reading the node's file
-        self._ended: ReplidictError | None = None
+        self._stop_error: ReplidictError | None = None
 
     @property
     def revision(self) -> int:
@@ -94,17 +94,17 @@ class Backups:
         """
         return make_backup(path, self.write)
 
-    def write(self, temporary: Path, target: Path, wanted: AbortCheck = snapshot.never_abort) -> Snapshot:
+    def write(self, temporary: Path, target: Path, check_cancelled: AbortCheck = snapshot.never_abort) -> Snapshot:
         """Write a backup to the file `temporary`, sync it and check it.
 
         Raises `ReplidictError` if that fails, or the error that stopped the node. The error message names `target`, the
-        file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
+        file's final path. `check_cancelled` is called regularly, and can abort the backup by raising an exception.
         """
         if not self.has_data:
             self._await_data(target)
-        self._prepare()
+        self._update_state_table()
         try:
-            check_abort = self._abort_check_for(temporary, wanted)
+            check_abort = self._abort_check_for(temporary, check_cancelled)
             with self._source(temporary) as source, self.reading():
                 snapshot.copy(source, temporary, self._origin(), check_abort=check_abort)
             sync(temporary)
@@ -112,7 +112,7 @@ class Backups:
         except (StorageError, schema.Damage, *FAILURES) as error:
             self.check_open()
             if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
-                self._end_if_damaged()
+                self._stop_node_if_damaged()
             raise not_made(target, error) from error
 
     def write_before_start(self, temporary: Path, target: Path) -> Snapshot:
@@ -157,11 +157,11 @@ class Backups:
 
     def scratch_directory(self) -> Path:
         """Return a directory for a backup that is only sent to a client: the node's own, unless that was lost."""
-        self._prepare()
+        self._update_state_table()
         return Path(tempfile.gettempdir()) if self.files_lost else self._directory
 
-    def _prepare(self) -> None:
-        """Have the node bring its state table up to date (rule 1), or notice that its files are lost."""
+    def _update_state_table(self) -> None:
+        """Have the node write its buffered changes to the state table, or notice that its files are lost."""
         node = self._node
 
         def update() -> None:
@@ -187,40 +187,40 @@ class Backups:
         finally:
             remove(copy)
 
-    def _abort_check_for(self, temporary: Path, wanted: AbortCheck) -> AbortCheck:
+    def _abort_check_for(self, temporary: Path, check_cancelled: AbortCheck) -> AbortCheck:
         """Return a function that must be called regularly while a backup is written. It syncs the file and calls
-        `wanted`, and raises an exception if the node stops or its disk fills up."""
+        `check_cancelled`, and raises an exception if the node stops or its disk fills up."""
         directory = temporary.parent
         on_own_disk = not self.files_lost and directory.stat().st_dev == self._directory.stat().st_dev
-        synced = 0
+        synced_bytes = 0
         if on_own_disk:
             with self.reading(), connected(self._node.store.file.uri) as db:
                 _check_room(self._free_bytes(directory), used_bytes(db))
 
         def check_abort() -> None:
-            nonlocal synced
+            nonlocal synced_bytes
             self.check_open()
-            wanted()
-            written = temporary.stat().st_size
-            if written - synced >= SYNC_BYTES:
-                synced = written
+            check_cancelled()
+            written_bytes = temporary.stat().st_size
+            if written_bytes - synced_bytes >= SYNC_BYTES:
+                synced_bytes = written_bytes
                 sync(temporary)
             if on_own_disk:
-                _check_room(self._free_bytes(directory), 0)
+                _check_room(self._free_bytes(directory), needed=0)
 
         return check_abort
 
     def check_open(self) -> None:
         """Raise the error that stopped the node, if it has stopped."""
-        if self._ended is not None:
-            raise_copy(self._ended)
+        if self._stop_error is not None:
+            raise_copy(self._stop_error)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Keep the node from closing its file during this block."""
         self._readers.append(get_ident())
         try:
-            self.check_open()  # check after registering, because `end` sets `_ended` before it looks for readers
+            self.check_open()  # check after registering, because `end` sets `_stop_error` before it looks for readers
             yield
         finally:
             self._readers.remove(get_ident())
@@ -230,7 +230,7 @@ class Backups:
         has interrupted the backup."""
         return get_ident() in self._readers
 
-    def _end_if_damaged(self) -> None:
+    def _stop_node_if_damaged(self) -> None:
         """Check the node's own file. If it is damaged, stop the node and raise the error. Called after a backup has
         failed on corrupt data, which may be in either the node's own file or the new backup."""
         store = self._node.store
@@ -244,7 +244,7 @@ class Backups:
 
     def end(self, reason: ReplidictError) -> None:
         """Abort all backups that are reading the node's file, and wait for them. Called before the file is closed."""
-        self._ended = reason
+        self._stop_error = reason
         while self._readers:
             time.sleep(READERS_PAUSE)
 
@@ -299,7 +299,7 @@ class SnapshotListener(Protocol):
     """Connects the automatic snapshots to the local history. Any thread may call it."""
 
     def wants_extra(self) -> bool:
-        """Return whether the history needs an extra snapshot (rule 4)."""
+        """Return whether the history needs an extra snapshot to continue from."""
 
     def save_history_instead(self, index: int, most_bytes: float) -> bool:
         """If the history after this index is complete and has less than `most_bytes`, update it and return True."""
@@ -322,18 +322,19 @@ class Automatic:
         self._wall_clock = environment.wall_clock
         self._jitter = random.Random(store.member.identity.node_id)
         self._worker = environment.new_background("snapshots")
-        self._home = directory
-        self._directory = directory / SNAPSHOTS
+        self._node_directory = directory  # the names of snapshot files are relative to this
+        self._folder = directory / SNAPSHOTS
         self._retain = retain
-        self._ids = node_ids(store.member.identity, store.member.recovered)
+        self._own_node_ids = node_ids(store.member.identity, store.member.recovered)
         self._poll_at = inf
-        self._not_before = -inf
-        self._no_extra_before = -inf
+        self._regular_allowed_at = -inf
+        self._extra_allowed_at = -inf
         self._awaits_data = False  # whether an extra snapshot was asked for before the node had the cluster's data
         self._has_warned = False
-        remove(self._directory / UNFINISHED)
-        for file in self._kept():
-            # After a power cut, a log that was not synced may lack entries. Others will take their indexes.
+        remove(self._folder / UNFINISHED)
+        for file in self._list_files():
+            # After a power cut, a log that was not synced may lack entries. Other entries will get their indexes, so a
+            # snapshot that is ahead of the log must not be used as this node's.
             if file.index > store.log.last_index:
                 try:
                     (directory / file.name).rename(directory / file.name.replace(".db", ".ahead.db"))
@@ -343,28 +344,28 @@ class Automatic:
                         file.name,
                         error,
                     )
-        self._own = self._kept()
+        self._files = self._list_files()
 
     @property
     def files(self) -> list[SnapshotFile]:
         """This node's snapshots, oldest first."""
-        return self._own
+        return self._files
 
     @property
     def indexes(self) -> list[int]:
         """The index of each of this node's snapshots."""
-        return [file.index for file in self._own if file.index != UNREADABLE]
+        return [file.index for file in self._files if file.index != UNREADABLE]
 
     def stand_in_bytes(self) -> dict[int, float]:
         """Map the index of each large regular snapshot, oldest first, to the size that the history after it may reach
         before the next snapshot has to be taken."""
-        allowed = {}
-        for file in self._own:
+        allowances = {}
+        for file in self._files:
             if EXTRA not in file.name and file.index != UNREADABLE:
                 with suppress(OSError):  # it has just been deleted
-                    if (size := (self._home / file.name).stat().st_size) >= LARGE_BYTES:
-                        allowed[file.index] = size * HISTORY_SHARE
-        return allowed
+                    if (size := (self._node_directory / file.name).stat().st_size) >= LARGE_BYTES:
+                        allowances[file.index] = size * HISTORY_SHARE
+        return allowances
 
     def begin(self) -> None:
         """Begin to poll, unless the node is configured to keep no snapshots."""
@@ -404,109 +405,112 @@ class Automatic:
         self._take(self._backups.write_before_start, extra=True)
 
     def drop_extras(self) -> int:
-        """Delete the extra snapshots (rule 4). Returns how many bytes were freed."""
+        """Delete the extra snapshots to make room, and take no new one for a while. Returns how many bytes were
+        freed."""
         freed = 0
-        extras = [file for file in self._own if EXTRA in file.name]
+        extras = [file for file in self._files if EXTRA in file.name]
         if extras:
-            self._own = [file for file in self._own if file not in extras]
-            self._no_extra_before = self._clock() + POLL_INTERVAL
+            self._files = [file for file in self._files if file not in extras]
+            self._extra_allowed_at = self._clock() + POLL_INTERVAL
             for file in extras:
                 with suppress(OSError):  # it has just been deleted
-                    freed += (self._home / file.name).stat().st_size
-                remove(self._home / file.name)
+                    freed += (self._node_directory / file.name).stat().st_size
+                remove(self._node_directory / file.name)
         return freed
 
     def _poll(self) -> None:
         if self._backups.files_lost or not self._backups.has_data:
             return
-        if self._clock() >= self._not_before and self._due():
+        if self._clock() >= self._regular_allowed_at and self._is_regular_due():
             self._take_or_put_off()
         else:
             self._take_wanted_extra()
 
     def _take_wanted_extra(self) -> None:
-        if self._backups.files_lost or self._clock() < self._no_extra_before:
+        if self._backups.files_lost or self._clock() < self._extra_allowed_at:
             return
         if self._listener.wants_extra():
             self._take(extra=True)
 
     def _age(self, file: SnapshotFile) -> float:
         """Return how many seconds ago a snapshot was taken. Raises `OSError`."""
-        return self._wall_clock() - (self._home / file.name).stat().st_mtime
+        return self._wall_clock() - (self._node_directory / file.name).stat().st_mtime
 
-    def _kept(self) -> list[SnapshotFile]:
+    def _list_files(self) -> list[SnapshotFile]:
         """Return this node's snapshots, oldest first."""
         try:
-            return snapshots_of(self._home, self._ids)
+            return snapshots_of(self._node_directory, self._own_node_ids)
         except OSError:
             return []
 
-    def _due(self) -> bool:
+    def _is_regular_due(self) -> bool:
         """Whether the last regular snapshot is old enough to be replaced, and the dict has changed since."""
-        self._own = self._kept()
-        kept = [file for file in self._own if EXTRA not in file.name]
-        if not kept:
+        self._files = self._list_files()
+        regular = [file for file in self._files if EXTRA not in file.name]
+        if not regular:
             return self._backups.revision > 0
         try:
-            age = self._age(kept[-1])
+            age = self._age(regular[-1])
         except OSError:
             return False
-        return self._backups.revision != kept[-1].revision and not 0 <= age < EVERY
+        return self._backups.revision != regular[-1].revision and not 0 <= age < EVERY
 
     def _take_or_put_off(self) -> None:
         """Take the regular snapshot that is due. For a large dict with few changes, save the history instead."""
-        regular = [file for file in self._own if EXTRA not in file.name]
+        regular = [file for file in self._files if EXTRA not in file.name]
         if regular and (most_bytes := self.stand_in_bytes().get(regular[-1].index)):
             with suppress(OSError):  # a snapshot that can't be examined is replaced
                 age = self._age(regular[-1])
                 if 0 <= age < LONGEST and self._listener.save_history_instead(regular[-1].index, most_bytes):
-                    self._not_before = self._clock() + EVERY
+                    self._regular_allowed_at = self._clock() + EVERY
                     return
         self._take()
 
     def _take(self, write: Callable[[Path, Path], Snapshot] | None = None, *, extra: bool = False) -> None:
         """Take a snapshot, and delete old ones. A failure is only logged. `write` replaces `Backups.write`."""
-        unfinished = self._directory / UNFINISHED
+        unfinished = self._folder / UNFINISHED
+        write = write or self._backups.write
         try:
-            if not self._directory.exists():
-                self._directory.mkdir(mode=0o700)
-                sync_name(self._directory)
-            made = (write or self._backups.write)(unfinished, self._directory)
+            if not self._folder.exists():
+                self._folder.mkdir(mode=0o700)
+                sync_name(self._folder)
+            revision = write(unfinished, self._folder).revision
             now = self._wall_clock()
             with suppress(OSError):  # then the file system's own time has to do
                 os.utime(unfinished, (now, now))
-            kept = unfinished.replace(self._directory / automatic_name(made.revision, now, extra))
-            sync(self._directory)
-            found = automatic_snapshots(self._home)
+            path = unfinished.replace(self._folder / automatic_name(revision, now, extra))
+            sync(self._folder)
+            files_and_owners = automatic_snapshots(self._node_directory)
         except (OSError, ReplidictError) as error:
             remove(unfinished)
             self._on_failure(error, extra)
             return
         self._has_warned = False
-        logger.info("%s: kept a snapshot of revision %d", kept, made.revision)
-        found.sort(key=lambda pair: pair[1] in self._ids)  # those of an earlier node in this directory go first
-        self._prune([file for file, _ in found])
+        logger.info("%s: kept a snapshot of revision %d", path, revision)
+        # The snapshots of an earlier node in this directory are sorted first, so they are deleted first.
+        files_and_owners.sort(key=lambda pair: pair[1] in self._own_node_ids)
+        self._prune([file for file, _ in files_and_owners])
 
     def _on_failure(self, error: OSError | ReplidictError, extra: bool) -> None:
         """Decide when to try again, and log the first of a series of failures."""
-        self._no_extra_before = self._clock() + POLL_INTERVAL
+        self._extra_allowed_at = self._clock() + POLL_INTERVAL
         if not extra:
             is_disk_full = getattr(error.__cause__, "errno", None) == errno.ENOSPC
             if is_disk_full and self.drop_extras():
                 return  # the next poll tries again
-            self._not_before = self._clock() + EVERY
+            self._regular_allowed_at = self._clock() + EVERY
         if not self._backups.has_stopped and not self._has_warned:
             self._has_warned = True
-            logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._directory, error))
+            logger.warning("%s", error if isinstance(error, ReplidictError) else not_made(self._folder, error))
 
     def _prune(self, files: list[SnapshotFile]) -> None:
         """Delete all but the newest regular and extra snapshots. `files` are all snapshots, oldest first."""
         regular = [file for file in files if EXTRA not in file.name]
         first_kept = files.index(regular[-self._retain]) if len(regular) > self._retain else 0
         extras = [file for file in files[first_kept:] if EXTRA in file.name]
-        old = files[:first_kept] + extras[:-EXTRAS]
-        for file in old:
-            remove(self._home / file.name)
-        self._own = self._kept()
-        if old:
+        obsolete = files[:first_kept] + extras[:-EXTRAS]
+        for file in obsolete:
+            remove(self._node_directory / file.name)
+        self._files = self._list_files()
+        if obsolete:
             self._listener.on_pruned()

@@ -43,13 +43,13 @@ class ClockKeeper:
         self._last_run = last_run
         now = engine.clock()
         offset = last_run.offset
-        counted = 0 if offset is None else floor(now * 1000) + offset
+        time_after_downtime = 0 if offset is None else floor(now * 1000) + offset
         # The last known cluster time, and the local time at which this node learned it.
-        self._last_sync = (max(machine.coordination.clock.now, counted), now)
+        self._last_sync = (max(machine.coordination.clock.now, time_after_downtime), now)
         self._term = 0  # the last term in which this node was the leader
-        self._ticked = 0  # the time in the last `Tick` in this leader's log
+        self._last_tick_ms = 0  # the time in the last `Tick` in this leader's log
         self._tick_index = 0  # the index of that `Tick`, or 0 if it was applied before this term
-        self._expiring = 0  # the index of this leader's last `Tick` that removes anything
+        self._expiring_tick_index = 0  # the index of this leader's last `Tick` that removes anything
 
     def now(self) -> int:
         """The cluster's time in milliseconds, as far as this node knows."""
@@ -79,68 +79,71 @@ class ClockKeeper:
 
     def time_for_followers(self) -> int:
         """Leader: return the time to report to the followers."""
-        self._begin()
+        self._take_over_if_new_term()
         return self.now()
 
-    def _begin(self) -> None:
-        """Leader: take over the clock at the beginning of a term (rule 2)."""
+    def _take_over_if_new_term(self) -> None:
+        """Leader: in a new term, continue from this node's estimate of the time, or from the last `Tick` in the log if
+        that is later."""
         engine = self._engine
         if engine.state.term == self._term:
             return
         self._term = engine.state.term
-        self._ticked = self._machine.coordination.clock.now
+        self._last_tick_ms = self._machine.coordination.clock.now
         self._tick_index = 0
-        self._expiring = 0
+        self._expiring_tick_index = 0
         for entry in engine.log.entries_from(engine.state.last_applied + 1, 1 << 62):
             if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
-                self._ticked = max(self._ticked, tick.milliseconds)
+                self._last_tick_ms = max(self._last_tick_ms, tick.milliseconds)
                 self._tick_index = entry.index
-        self._sync(max(self.now(), self._ticked))
+        self._sync(max(self.now(), self._last_tick_ms))
 
     def note_time(self) -> None:
         """Leader: append a `Tick` before an entry that needs the time."""
-        self._begin()
-        if self.now() > self._ticked:
-            self._tick()
+        self._take_over_if_new_term()
+        if self.now() > self._last_tick_ms:
+            self._append_tick()
 
-    def _tick(self) -> None:
+    def _append_tick(self) -> None:
         now = self.now()
-        self._ticked = now
+        self._last_tick_ms = now
         self._engine.replicated_log.append(cmd.encode(cmd.Tick(now)))
         self._tick_index = self._engine.log.last_index
         if self._machine.coordination.clock.is_due(now):
-            self._expiring = self._tick_index
+            self._expiring_tick_index = self._tick_index
 
     def expire_due(self) -> int:
         """Leader: append a `Tick` if a key has expired. Returns the index of the last `Tick` that removes a key."""
         if not self._machine.coordination.clock.deadlines:
             return 0
         self.step()
-        return self._expiring
+        return self._expiring_tick_index
 
     def step(self) -> None:
         """Leader: append a `Tick` if one is due."""
         engine = self._engine
         if engine.state.is_leader and engine.transfer.target is None:
-            self._begin()
-            due = self._due()
+            self._take_over_if_new_term()
+            due = self._next_tick_ms()
             if due is not None and due <= self.now():
-                self._tick()
+                self._append_tick()
 
-    def _due(self) -> int | None:
+    def _next_tick_ms(self) -> int | None:
         """Return the cluster's time at which the next `Tick` is due, or None if there is nothing for it to do."""
         if self._tick_index <= self._engine.state.last_applied and self._machine.coordination.needs_tick:
             return 0  # the last `Tick` is applied, and has left work for another one
         deadline = self._machine.coordination.clock.next_deadline
         if deadline is None:
             return None
-        regular = self._ticked + EVERY_MS
-        return regular if deadline <= self._ticked else min(deadline, regular)
+        periodic_tick = self._last_tick_ms + EVERY_MS
+        if deadline <= self._last_tick_ms:  # a `Tick` for this deadline is already in the log
+            return periodic_tick
+        return min(deadline, periodic_tick)
 
     def next_deadline(self) -> float:
         """Return the time at which `step` must be called next, on this node's clock."""
         engine = self._engine
-        if not engine.state.is_leader or engine.transfer.target is not None or (due := self._due()) is None:
+        if not engine.state.is_leader or engine.transfer.target is not None or (due := self._next_tick_ms()) is None:
             return inf
         cluster_ms, received_at = self._last_sync
         return received_at + (due - cluster_ms + 0.5) / 1000

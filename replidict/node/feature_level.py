@@ -65,16 +65,17 @@ class FeatureLevel:
         self.marked = 1
         """The level recorded in this node's file as of the last `step`. If that level has risen since then, nodes with
         older releases must be disconnected before anything is sent."""
-        self._proposed = (0, 0)  # (term, level)
+        self._last_proposal = (0, 0)  # the term and the level of this leader's last `RaiseLevel`
         self._term = 0
         self._last_change_at = engine.clock()  # when a member connected, a new term began, or a hold ended
         self._serves_programs = serves_programs
         self._old_programs: dict[str, list[tuple[str, int]]] = {}
         self._last_run = last_run
         self._waits_began: dict[int, float] = {}  # for each level, since when old programs have had time to reconnect
-        self._limits = {"node": engine.state.options.max_feature_level or THIS.level}
+        self._max_levels = {"node": engine.state.options.max_feature_level or THIS.level}
         is_restored = not engine.peers and engine.log.last_index == engine.store.log.start.index
-        if serves_programs and engine.log.last_index and not is_restored and self._levels_ahead:
+        has_run_before = engine.log.last_index > 0 and not is_restored
+        if serves_programs and has_run_before and self._levels_ahead:  # programs of earlier releases may reconnect
             for level in self._levels_ahead:
                 began = last_run.wait_began(level)
                 self._waits_began[level] = engine.clock() if began is None or level > self._max_level else began
@@ -92,7 +93,7 @@ class FeatureLevel:
     def for_next_entry(self) -> int:
         """The level that is in force for the next entry that this node appends as the leader. The entry that raises it
         may not be applied yet."""
-        term, level = self._proposed
+        term, level = self._last_proposal
         return max(self.current, level) if term == self._engine.state.term else self.current
 
     @property
@@ -101,31 +102,31 @@ class FeatureLevel:
         return self.obstacle(self.release.level) if self.current < self.release.level else None
 
     def serve(self, kind: str, old_programs: list[tuple[str, int]]) -> None:
-        """Record all programs of one kind that use this node and run an earlier release (rule 5). Each has a name, and
+        """Record all programs of one kind that use this node and run an earlier release. Each has a name, and
         the level of its release."""
         if old_programs != self._old_programs.get(kind, []):
-            before = self._ceiling
+            allowed_before = self._highest_allowed
             self._old_programs[kind] = old_programs
-            self._begin_wait(above=min(before, self._ceiling))
+            self._begin_wait(above=min(allowed_before, self._highest_allowed))
             self._engine.needs_full_step = True
 
     def limit(self, kind: str, max_level: int) -> None:
-        """Record the lowest `max_feature_level` among the programs of one kind (rule 8)."""
-        if max_level != self._limits.get(kind, THIS.level):
-            before = self._ceiling
-            self._limits[kind] = max_level
-            self._begin_wait(above=min(before, self._ceiling))
+        """Record the lowest `max_feature_level` among the programs of one kind."""
+        if max_level != self._max_levels.get(kind, THIS.level):
+            allowed_before = self._highest_allowed
+            self._max_levels[kind] = max_level
+            self._begin_wait(above=min(allowed_before, self._highest_allowed))
             self._warn_if_above_limit()
             self._engine.needs_full_step = True
 
     @property
     def _max_level(self) -> int:
-        return min(self._limits.values())
+        return min(self._max_levels.values())
 
     @property
-    def _ceiling(self) -> int:
+    def _highest_allowed(self) -> int:
         """The highest level that this node's options and its present programs allow."""
-        return min(self.release.level, self._max_level, *(level for _, level in self._programs()))
+        return min(self.release.level, self._max_level, *(level for _, level in self._all_old_programs()))
 
     @property
     def _levels_ahead(self) -> range:
@@ -133,14 +134,15 @@ class FeatureLevel:
         return range(max(self._engine.store.file.format.level, OLDEST.level) + 1, self.release.level + 1)
 
     def _begin_wait(self, above: int) -> None:
-        """Hold the levels above this one for `PROGRAMS_WAIT` seconds from now on (rule 6)."""
+        """Hold the levels above this one for `PROGRAMS_WAIT` seconds from now on, so that old programs can
+        reconnect."""
         self._waits_began |= {level: self._engine.clock() for level in self._levels_ahead if level > above}
         self._record_wait()
 
     def _record_wait(self) -> None:
-        """Let the next process of this node continue the wait (rule 7)."""
+        """If this node has no address, save when the wait began, so that its next process can continue the wait."""
         if self._engine.address == NO_NETWORK:
-            self._last_run.note_wait(self._ceiling, self._waits_began.get(self._ceiling))
+            self._last_run.note_wait(self._highest_allowed, self._waits_began.get(self._highest_allowed))
 
     def _wait_ends(self, level: int) -> float:
         return self._waits_began.get(level, -inf) + PROGRAMS_WAIT
@@ -148,10 +150,10 @@ class FeatureLevel:
     def next_deadline(self) -> float:
         """Return the time at which this node may stop holding back a level."""
         held = self._engine.links.level_holds
-        return self._wait_ends(min(held)) if held and min(held) <= self._ceiling else inf
+        return self._wait_ends(min(held)) if held and min(held) <= self._highest_allowed else inf
 
     def meet(self, address: str, release: Release) -> str | None:
-        """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
+        """Record the release of an authenticated node. Returns why the node is refused as too old, or None if it is
         accepted."""
         engine = self._engine
         if (peer := engine.peers.get(address)) is not None:
@@ -187,17 +189,18 @@ class FeatureLevel:
         self._report_holds()
         self._note_blockers()
         if engine.state.is_leader:
-            self._raise()
+            self._raise_if_ready()
 
     def _wait_for_programs_of_peers(self) -> None:
-        """Hold the levels that the programs of an older or a removed member may not support (rule 6)."""
+        """Hold the levels that the programs of an older or a removed member may not support, because those programs may
+        move to this node."""
         peers = self._engine.peers
-        if older := [_known(peer).level for peer in self._older_than(self.release.level) if peer.connected]:
-            self._begin_wait(above=min(older))
+        if older_levels := [_release_of(peer).level for peer in self._older_than(self.release.level) if peer.connected]:
+            self._begin_wait(above=min(older_levels))
         self._held_by_peers |= {name: [*_holds_of(peer)] for name, peer in peers.items() if peer.report}
         for name in self._held_by_peers.keys() - peers.keys():
-            if held := self._held_by_peers.pop(name):
-                self._begin_wait(above=min(held) - 1)
+            if held_levels := self._held_by_peers.pop(name):
+                self._begin_wait(above=min(held_levels) - 1)
 
     def _warn_if_above_limit(self) -> None:
         if self.marked <= self._max_level:
@@ -209,7 +212,7 @@ class FeatureLevel:
             self._engine.address, self._max_level, effect, self.marked, version_with(self.marked),
         )  # fmt: skip
 
-    def _programs(self) -> list[tuple[str, int]]:
+    def _all_old_programs(self) -> list[tuple[str, int]]:
         return [program for programs in self._old_programs.values() for program in programs]
 
     def _report_holds(self) -> None:
@@ -219,11 +222,11 @@ class FeatureLevel:
         """Return why this node holds the cluster below a level, or an empty str if it doesn't."""
         if self._max_level < level:
             return f"has max_feature_level={self._max_level}: to finish the upgrade, restart it without that option"
-        if programs := [(name, supported) for name, supported in self._programs() if supported < level]:
+        if programs := [(name, supported) for name, supported in self._all_old_programs() if supported < level]:
             more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""
-            named = ", ".join(name for name, _ in programs[:NAMED_MAX]) + more
+            names = ", ".join(name for name, _ in programs[:NAMED_MAX]) + more
             versions = " or ".join(sorted({version_with(supported) for _, supported in programs}))
-            return f"serves programs that run replidict {versions} ({named}): upgrade and restart them"
+            return f"serves programs that run replidict {versions} ({names}): upgrade and restart them"
         if self._engine.clock() < self._wait_ends(level):
             return (
                 f"waits until it has run for {PROGRAMS_WAIT:g} s without a program of an earlier release, in case one "
@@ -231,15 +234,15 @@ class FeatureLevel:
             )
         return ""
 
-    def _holds(self, level: int) -> list[str]:
+    def _reasons_for_holds(self, level: int) -> list[str]:
         """Return the reason of each member that is known to hold back this level or a lower one. Thread-safe."""
         engine = self._engine
         members = [(engine.address_of(peer.address), _holds_of(peer)) for peer in list(engine.peers.values())]
         members.append(("this node" if engine.address == NO_NETWORK else engine.address, engine.links.level_holds))
         reasons = []
         for address, holds in members:
-            if relevant := [held for held in holds if held <= level]:
-                reasons.append(f"{address} {holds[max(relevant)]}")
+            if levels_held := [held for held in holds if held <= level]:
+                reasons.append(f"{address} {holds[max(levels_held)]}")
         return sorted(reasons)
 
     def _note_blockers(self) -> None:
@@ -250,7 +253,7 @@ class FeatureLevel:
         if blockers == self._blockers:
             return
         if (blocker := blockers.get(highest)) and blocker != self._blockers.get(highest):
-            severity = logging.WARNING if self._programs() else logging.INFO
+            severity = logging.WARNING if self._all_old_programs() else logging.INFO
             logger.log(severity, "%s: feature level %d waits, because %s", engine.address, highest, blocker)
         self._blockers = blockers
         self._last_change_at = engine.clock()
@@ -258,26 +261,26 @@ class FeatureLevel:
     def _disconnect_older(self) -> None:
         engine = self._engine
         for peer in list(engine.peers.values()):
-            if peer.connected and self.too_old(peer.address, _known(peer)) is not None:
+            if peer.connected and self.too_old(peer.address, _release_of(peer)) is not None:
                 engine.transport.dropNode(peer.node)
                 engine.transport.addNode(peer.node)  # it may connect again once it is upgraded
 
-    def _raise(self) -> None:
-        """Raise the level if all members support a higher one (rule 1)."""
+    def _raise_if_ready(self) -> None:
+        """Raise the level if all members support a higher one, and none holds it back."""
         engine = self._engine
         if engine.transfer.target is not None:
             return
         peers = engine.peers.values()
         level = OLDEST.level - 1 if self._may_cut_off_programs() else OLDEST.level
         is_new_cluster = engine.store.log.last_index <= 1  # the log has only this leader's first entry
-        answered = engine.replication.rounds.answered
-        all_have_answered = all(peer.report and (is_new_cluster or answered.get(peer, 0)) for peer in peers)
+        answered_rounds = engine.replication.rounds.answered
+        all_have_answered = all(peer.report and (is_new_cluster or answered_rounds.get(peer, 0)) for peer in peers)
         if all_have_answered:
-            supported = min([self.release.level, *(_known(peer).level for peer in peers)])
-            while level < supported and not self._holds(level + 1):
+            supported_by_all = min([self.release.level, *(_release_of(peer).level for peer in peers)])
+            while level < supported_by_all and not self._reasons_for_holds(level + 1):
                 level += 1
-        if level > engine.machine.level and self._proposed < (engine.state.term, level):
-            self._proposed = (engine.state.term, level)
+        if level > engine.machine.level and self._last_proposal < (engine.state.term, level):
+            self._last_proposal = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
             needs_identity = level >= CONNECT_LEVEL and not self._has_identity()
             identity = self._new_origin() if needs_identity else ""
@@ -293,11 +296,13 @@ class FeatureLevel:
         return any(isinstance(command, cmd.RaiseLevel) and command.identity for command in commands)
 
     def _may_cut_off_programs(self) -> bool:
-        """Whether a member may still serve programs that can't read the level of `OLDEST` (rule 9)."""
+        """Whether a member may still serve programs that can't read the level of `OLDEST`, the oldest release that can
+        be a member."""
         if self._engine.store.file.format.level != OLDEST.level - 1:
             return False
         is_unsure = not all(peer.report for peer in self._engine.peers.values())
-        return bool(self._holds(OLDEST.level)) or (is_unsure and self._has_changed_within(LEVEL_WAIT_TIMEOUTS / 2))
+        is_held = bool(self._reasons_for_holds(OLDEST.level))
+        return is_held or (is_unsure and self._has_changed_within(LEVEL_WAIT_TIMEOUTS / 2))
 
     def _has_changed_within(self, election_timeouts: float) -> bool:
         engine = self._engine
@@ -306,13 +311,13 @@ class FeatureLevel:
     # -- writes -------------------------------------------------------------------------------------------------------
 
     def refusal(self, needed: int) -> str | None:
-        """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
+        """Return why a write that needs this level is refused, or None if the level may rise soon."""
         engine = self._engine
         leader = engine.state.leading_peer
         # A leader whose release ends at this level decides by its own rules when to raise it.
-        depends_on_leader = leader is not None and _known(leader).level == needed > engine.store.file.format.level
+        depends_on_leader = leader is not None and _release_of(leader).level == needed > engine.store.file.format.level
         # Every release that can take part supports the level of `OLDEST`, so only a hold can delay that level.
-        will_rise = needed <= OLDEST.level and not depends_on_leader and not self._holds(needed)
+        will_rise = needed <= OLDEST.level and not depends_on_leader and not self._reasons_for_holds(needed)
         if will_rise or not engine.store.member.identity.cluster_id:
             return None  # the write only has to wait for a leader
         may_rise = self._has_changed_within(LEVEL_WAIT_TIMEOUTS)
@@ -336,19 +341,19 @@ class FeatureLevel:
 
     def _blocker(self, needed: int) -> str:
         """Return what is known to keep the cluster below this level for more than a moment, or an empty str."""
-        if self.current < OLDEST.level and (holds := self._holds(min(needed, OLDEST.level))):
+        if self.current < OLDEST.level and (holds := self._reasons_for_holds(min(needed, OLDEST.level))):
             return "; ".join(holds)  # the last upgrade must be finished first
-        if old := self._older_than(needed):
-            who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
+        if old_peers := self._older_than(needed):
+            who = " and ".join(f"{peer.address} runs replidict {_release_of(peer).version}" for peer in old_peers)
             return f"{self._engine.state.with_addresses(who)}: upgrade replidict there"
-        return "; ".join(self._holds(needed))
+        return "; ".join(self._reasons_for_holds(needed))
 
     def _older_than(self, needed: int) -> list[Peer]:
         peers = sorted(self._engine.peers.values(), key=lambda peer: peer.address)
         return [peer for peer in peers if peer.release is not None and peer.release.level < needed]
 
 
-def _known(peer: Peer) -> Release:
+def _release_of(peer: Peer) -> Release:
     return peer.release or OLDEST
 
 
@@ -356,4 +361,4 @@ def _holds_of(peer: Peer) -> dict[int, str]:
     """Return the levels that a peer holds, with its reasons. Releases before 0.7.0 hold only their own level."""
     if (report := peer.report) is None:
         return {}
-    return report.level_holds or ({_known(peer).level: report.level_hold} if report.level_hold else {})
+    return report.level_holds or ({_release_of(peer).level: report.level_hold} if report.level_hold else {})

@@ -97,27 +97,27 @@ class FileCheck:
         """Check all snapshots and segments, and schedule the next check so that it keeps to the read rate."""
         files = self._history.files()
         names = {file.name for file in files}
-        self._hashes = {name: each for name, each in self._hashes.items() if name in names}
+        self._hashes = {name: digest for name, digest in self._hashes.items() if name in names}
         self._damaged &= names
-        size = 0
+        bytes_read = 0
         for file in files:
             if file.name not in self._damaged:
                 self._backups.check_open()
                 try:
-                    size += self._check(file)
+                    bytes_read += self._check(file)
                 except (OSError, StorageError) as error:
                     self._backups.check_open()
                     self._report(file, error)
-        self._history_due = self._clock() + size / self._rate
+        self._history_due = self._clock() + bytes_read / self._rate
 
     def _check(self, file: SnapshotFile | SegmentFile) -> int:
         """Read a file from the disk, and return its size."""
         with (self._folder.path / file.name).open("rb") as opened:
             drop_cached(opened.fileno())
-            found = hashlib.file_digest(opened, "sha256").digest()
-            if found != self._hashes.get(file.name):
+            digest = hashlib.file_digest(opened, "sha256").digest()
+            if digest != self._hashes.get(file.name):
                 check_file(self._folder, file, self._backups.check_open)
-                self._hashes[file.name] = found
+                self._hashes[file.name] = digest
             return opened.tell()
 
     def _report(self, file: SnapshotFile | SegmentFile, error: Exception) -> None:

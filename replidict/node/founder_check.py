@@ -56,12 +56,12 @@ class FounderCheck:
         self._asked_at: dict[str, float] = {}
         self._first_wait = min(FIRST_WAIT, timeout / 3)
         self._wait_until: float | None = None
-        self._with_entries: set[str] = set()  # the members of this cluster that have answered that they have entries
+        self._members_with_entries: set[str] = set()  # according to their answers
         # Other threads read these, so they are replaced, never changed.
         self.taken = frozenset() if self._is_needless() else self._read_taken()
         """The addresses at which another cluster was found."""
         self.awaited = frozenset(engine.peers)
-        """The addresses for which the founder is still waiting (rule 2)."""
+        """The addresses for which the founder is still waiting before it takes part in elections."""
         self.strangers: dict[str, str] = {}
         """Describes each address whose last answer came from a node of another cluster."""
         self.failures: dict[str, str] = {}
@@ -110,8 +110,8 @@ class FounderCheck:
             engine.elections.step_down(engine.state.term)  # ignore votes that are still in flight
 
     def _on_connected(self, address: str) -> None:
-        self.awaited = frozenset() if address in self._with_entries else self.awaited - {address}
-        self._note(address)
+        self.awaited = frozenset() if address in self._members_with_entries else self.awaited - {address}
+        self._note_reason(address)
         self._set_taken(self.taken - {address})
 
     def _on_result(self, address: str, call: Call[Status]) -> None:
@@ -123,7 +123,7 @@ class FounderCheck:
             self._on_answer(address, status)
 
     def _on_silence(self, address: str, why: str) -> None:
-        self._note(address, failure=why)
+        self._note_reason(address, failure=why)
 
     def _on_answer(self, address: str, status: Status) -> None:
         """Record whether the node at this address has entries, and whether it belongs to another cluster."""
@@ -132,8 +132,8 @@ class FounderCheck:
             self.awaited -= {address}
         elif not is_foreign:
             # It is awaited until it connects, because it may know that this founder was removed or has lost its disk.
-            self._with_entries.add(address)
-        self._note(address, stranger=_describe_foreign(status) if is_foreign else "")
+            self._members_with_entries.add(address)
+        self._note_reason(address, stranger=_describe_foreign(status) if is_foreign else "")
         if is_foreign and has_entries(status):
             self._set_taken(self.taken | {address})
         else:
@@ -142,17 +142,18 @@ class FounderCheck:
     def _is_foreign(self, status: Status) -> bool:
         return status.cluster_id != self._engine.store.member.identity.cluster_id
 
-    def _note(self, address: str, *, stranger: str = "", failure: str = "") -> None:
+    def _note_reason(self, address: str, *, stranger: str = "", failure: str = "") -> None:
         self.strangers = {**self.strangers, address: stranger}
         self.failures = {**self.failures, address: failure}
 
     def _set_taken(self, taken: frozenset[str]) -> None:
+        """Set the addresses at which another cluster runs, and save them for the next start. Warn if one is new."""
         if taken == self.taken:
             return
         state = self._engine.state
-        is_news = taken > self.taken
+        has_new_address = taken > self.taken
         self.taken = taken
-        if is_news:
+        if has_new_address:
             state.warn("a second cluster", f"won't create a cluster, and is waiting for {self.objection()}")
         try:
             write_atomically(self._path, "".join(f"{address}\n" for address in sorted(taken)))

@@ -72,7 +72,7 @@ class LocalHistory(LogKeeper):
         directory = environment.directory
         self._node = node
         self._store = node.store
-        self._automatic = automatic
+        self._snapshots = automatic
         self._directory = directory
         self._free_bytes = environment.free_bytes
         self._is_on = options.snapshot_retain > 0
@@ -83,10 +83,10 @@ class LocalHistory(LogKeeper):
         self._writer = environment.new_background("history")
         self.mark: CommitMark | None = None
         """Tells readers of the directory which entries are committed. None if there is no history, or it is stopped."""
-        self._written = 0  # the index up to which the history no longer needs the Raft log
+        self._written_index = 0  # the index up to which the history no longer needs the Raft log
         self._archive_needs_after: int | None = None
         self._has_begun = False
-        self._wanted = 0  # the entries up to this index are due, however few they are
+        self._flush_up_to = 0  # the entries up to this index are due, however few they are
         self._intact_from = 0  # a replay must start at this index or later, to avoid the damaged files
         self._has_failed = False  # set by a failure, and reset once a segment is written with room to spare
 
@@ -94,7 +94,7 @@ class LocalHistory(LogKeeper):
         """Find the segments. This must be done before the node applies or deletes any entry."""
         if not self._is_on:
             shutil.rmtree(self._directory / HISTORY, ignore_errors=True)
-            self._automatic.drop_extras()
+            self._snapshots.drop_extras()
             return
         try:
             self._load()
@@ -103,6 +103,7 @@ class LocalHistory(LogKeeper):
             self._warn_once(describe_error(error))
 
     def _load(self) -> None:
+        """List the segments, and delete those that are unfinished or ahead of the Raft log."""
         store = self._store
         folder = self._folder
         for path in (folder.path.parent, folder.path):
@@ -115,11 +116,12 @@ class LocalHistory(LogKeeper):
             if file.last > store.log.last_index:  # a power cut has shortened a log that was not synced
                 folder.remove(file.name)
             else:
-                self._segments.append((file, _on_disk((folder.path / file.name).stat().st_size)))
-                self._written = max(self._written, file.last)
+                self._segments.append((file, _size_on_disk((folder.path / file.name).stat().st_size)))
+                self._written_index = max(self._written_index, file.last)
         self.mark = CommitMark(folder.path / COMMITTED)
         if store.member.recovered is not None and store.member.recovered.last_index == store.log.last_index:
-            # The node is about to delete its log, and to skip revisions. Leaving out the last entry makes that a gap.
+            # After `replidict recover`, the node is about to delete its log and skip revisions. Save the log without
+            # its last entry, so that the history has a gap, and no replay crosses the skip.
             self._write_now(store.log.last_index - 1)
 
     def begin(self) -> None:
@@ -128,9 +130,9 @@ class LocalHistory(LogKeeper):
             return
         if self._is_due():
             self._write_now(self._node.engine.state.last_applied)
-        self._written = max(self._written, self._store.log.start.index)
+        self._written_index = max(self._written_index, self._store.log.start.index)
         if self.lacks_snapshot():
-            self._automatic.take_before_start()
+            self._snapshots.take_before_start()
         self._has_begun = True
 
     def stop(self) -> None:
@@ -151,26 +153,26 @@ class LocalHistory(LogKeeper):
         """Return the snapshots and segments, with names that are relative to the node's directory."""
         prefix = f"{HISTORY}/{self._folder.path.name}"
         segments = [file._replace(name=f"{prefix}/{file.name}") for file, _ in self._segments.copy()]
-        return [*self._automatic.files, *segments]
+        return [*self._snapshots.files, *segments]
 
     def continue_after(self, damaged: SnapshotFile | SegmentFile) -> None:
         """Take a snapshot, unless later states can already be restored without this file."""
         index = damaged.last if isinstance(damaged, SegmentFile) else damaged.index + 1
         self._intact_from = max(self._intact_from, index)
-        self._automatic.ask_for_extra()
+        self._snapshots.ask_for_extra()
 
     # -- for the uploader ---------------------------------------------------------------------------------------------
 
     def entries_after(self, index: int) -> list[Entry] | None:
         """Return the next applied entries after `index`, a few MiB at most. Returns None if this node no longer has
         them. Raises `ReplidictError` if the node has stopped."""
-        found = self._node.call_and_wait(partial(self._from_log, index))
-        if found is None:
+        entries = self._node.call_and_wait(partial(self._from_log, index))
+        if entries is None:
             for file, _ in self._segments.copy():
                 if file.first <= index + 1 <= file.last:
                     with suppress(StorageError):  # it has just been deleted, or is damaged
                         return read_segment(self._folder, file)[index + 1 - file.first :]
-        return found
+        return entries
 
     def keep_for_archive(self, index: int) -> None:
         """Have the Raft log keep the entries after `index`, as far as there is room, unless the history keeps them
@@ -181,7 +183,7 @@ class LocalHistory(LogKeeper):
 
     @override
     def kept_after(self) -> int | None:
-        return self._written if self._is_on else self._archive_needs_after
+        return self._written_index if self._is_on else self._archive_needs_after
 
     @override
     def on_compact(self) -> None:
@@ -196,11 +198,11 @@ class LocalHistory(LogKeeper):
 
     def _is_due(self) -> bool:
         log = self._store.log
-        written = max(self._written, self._store.log.start.index)
-        behind = self._node.engine.state.last_applied - written
-        if written < self._wanted:
+        index = max(self._written_index, self._store.log.start.index)
+        unwritten = self._node.engine.state.last_applied - index
+        if index < self._flush_up_to:
             return True
-        return behind >= self._due_entries or (behind > 0 and log.bytes_after(written) >= SEGMENT_BYTES)
+        return unwritten >= self._due_entries or (unwritten > 0 and log.bytes_after(index) >= SEGMENT_BYTES)
 
     def _write_if_due(self) -> None:
         if self._is_due():
@@ -208,13 +210,17 @@ class LocalHistory(LogKeeper):
 
     @override
     def give_way(self, lacking: int) -> bool:
-        """Delete ordinary segments first, then extra snapshots, and stand-ins last."""
-        wanted = lacking + MARGIN // 2
-        if wanted <= 0:
+        """Free disk space, because the node lacks this many bytes. Returns whether anything was deleted.
+
+        Ordinary segments go first, then extra snapshots, and last the segments that stand in for a snapshot that was
+        put off.
+        """
+        bytes_to_free = lacking + MARGIN // 2
+        if bytes_to_free <= 0:
             return False
-        freed = self._drop(self._ordinary_segments(), wanted)
+        freed = self._drop(self._ordinary_segments(), bytes_to_free)
         if freed < lacking:
-            freed += self._automatic.drop_extras()
+            freed += self._snapshots.drop_extras()
         freed += self._drop(self._segments.copy(), lacking - freed)
         if freed:
             self._warn_once("the disk is nearly full")
@@ -222,8 +228,8 @@ class LocalHistory(LogKeeper):
 
     def _write_now(self, last: int) -> None:
         """Write the entries up to `last` in the calling thread. The node's thread must not be running."""
-        while (after := max(self._written, self._store.log.start.index)) < last:
-            self._write(_gathered(partial(self._from_log, last=last), after))
+        while (after := max(self._written_index, self._store.log.start.index)) < last:
+            self._write(_entries_for_segment(partial(self._from_log, last=last), after))
 
     # -- in the background ---------------------------------------------------------------------------------------------
 
@@ -235,27 +241,28 @@ class LocalHistory(LogKeeper):
             return node.call_and_wait(partial(self._from_log, after))
 
         def next_start() -> int | None:
+            """Return the index after which the next segment begins. If none is due, let the Raft log be compacted."""
             if node.read_only is not None:
                 return None
             if self._is_due():
-                return max(self._written, self._store.log.start.index)
+                return max(self._written_index, self._store.log.start.index)
             if self._store.is_held_back:
                 self._store.compact()
             return None
 
         with suppress(ReplidictError, MemoryError):  # the node reports such trouble itself, or asks again
             while (after := node.call_and_wait(next_start)) is not None:
-                if entries := _gathered(next_entries, after):
+                if entries := _entries_for_segment(next_entries, after):
                     self._write(entries)
                 if self.lacks_snapshot():
-                    self._automatic.ask_for_extra()
+                    self._snapshots.ask_for_extra()
 
     def _write(self, entries: list[Entry]) -> None:
         """Write a segment or, if that fails, leave a gap."""
         try:
             name, content = encode_segment(entries)
             droppable = self._ordinary_segments()
-            self._keep_within_limit(droppable, _on_disk(len(content)))
+            self._keep_within_limit(droppable, _size_on_disk(len(content)))
             shortfall = MARGIN + len(content) - self._free_bytes(self._directory)
             if shortfall > 0:
                 self._warn_once("the disk is nearly full")
@@ -267,7 +274,7 @@ class LocalHistory(LogKeeper):
                     self._has_failed = False
         except (OSError, MemoryError) as error:
             self._warn_once(describe_error(error))
-        self._written = entries[-1].index
+        self._written_index = entries[-1].index
 
     def _keep_within_limit(self, droppable: list[tuple[SegmentFile, int]], new_bytes: int) -> None:
         """Delete the oldest segments if a new one would take the history past `LIMIT`."""
@@ -282,7 +289,7 @@ class LocalHistory(LogKeeper):
             sync_name(self._folder.path)
         self._folder.write(name, content)
         [file] = listing([name]).segments
-        self._segments.append((file, _on_disk(len(content))))
+        self._segments.append((file, _size_on_disk(len(content))))
 
     def _warn_once(self, why: str) -> None:
         if not self._has_failed:
@@ -300,28 +307,28 @@ class LocalHistory(LogKeeper):
         `LIMIT`. While segments can't be written, another snapshot would not help."""
         if self._has_failed:
             return False
-        newest = max(self._automatic.indexes, default=0)
+        newest = max(self._snapshots.indexes, default=0)
         if newest < self._intact_from <= self._node.engine.state.last_applied:
             return True
         return self._bytes_after(newest) >= LIMIT // 2
 
     def _bytes_after(self, index: int) -> float:
         """Return the size of the segments that lead from this index to the Raft log, or infinity if there is a gap."""
-        reached = self._store.log.start.index
+        covered_from = self._store.log.start.index  # all entries after this index are in the log or in a segment
         size = 0
         for file, file_size in reversed(self._segments.copy()):
             if file.last > index:
                 size += file_size
-            if file.last >= reached:
-                reached = min(reached, file.first - 1)
-        return inf if reached > index else size
+            if file.last >= covered_from:
+                covered_from = min(covered_from, file.first - 1)
+        return inf if covered_from > index else size
 
     def save_instead_of_snapshot(self, index: int, most_bytes: float) -> bool:
         """If an intact history of less than `most_bytes` follows the snapshot at `index`, have the latest entries
         written to a segment, and return True."""
         if self._has_failed or index < self._intact_from or self._bytes_after(index) >= most_bytes:
             return False
-        self._wanted = self._node.engine.state.last_applied
+        self._flush_up_to = self._node.engine.state.last_applied
         with suppress(ReplidictError):  # the node has stopped
             self._node.call(self._write_if_due)
         return True
@@ -329,26 +336,26 @@ class LocalHistory(LogKeeper):
     def _ordinary_segments(self) -> list[tuple[SegmentFile, int]]:
         """Return the segments that count towards `LIMIT`, oldest first. That leaves out the stand-ins: the segments
         that directly follow a large snapshot, up to that snapshot's allowance in bytes."""
-        allowances = deque(self._automatic.stand_in_bytes().items())  # (the snapshot's index, bytes)
+        allowances = deque(self._snapshots.stand_in_bytes().items())  # (the snapshot's index, bytes)
         ordinary = []
         allowance = 0.0
-        reached = 0  # the last index of the snapshot and its stand-ins so far
+        covered_up_to = 0  # the last index of the snapshot and its stand-ins so far
         for file, size in self._segments.copy():
             while allowances and allowances[0][0] < file.last:
-                reached, allowance = allowances.popleft()
-            is_stand_in = allowance > 0 and file.first <= reached + 1
+                covered_up_to, allowance = allowances.popleft()
+            is_stand_in = allowance > 0 and file.first <= covered_up_to + 1
             if is_stand_in:
-                reached = file.last
+                covered_up_to = file.last
                 allowance -= size
             else:
                 ordinary.append((file, size))
         return ordinary
 
-    def _drop(self, segments: Iterable[tuple[SegmentFile, int]], wanted: float = inf) -> int:
-        """Delete these segments in order, until `wanted` bytes are freed. Returns how many bytes were freed."""
+    def _drop(self, segments: Iterable[tuple[SegmentFile, int]], bytes_to_free: float = inf) -> int:
+        """Delete these segments in order, until `bytes_to_free` bytes are freed. Returns how many bytes were freed."""
         freed = 0
         for file, size in segments:
-            if freed >= wanted:
+            if freed >= bytes_to_free:
                 break
             with suppress(ValueError):  # it has been deleted in the meantime
                 self._segments.remove((file, size))
@@ -358,32 +365,33 @@ class LocalHistory(LogKeeper):
 
     def drop_before_snapshots(self) -> None:
         """Delete old segments that can't be replayed from any snapshot, and the histories of earlier nodes."""
-        indexes = self._automatic.indexes
-        reached = -inf
+        snapshot_indexes = self._snapshots.indexes
+        replayable_up_to = -inf
         for file, size in self._segments.copy():
-            follows_segment = file.first <= reached + 1
-            if follows_segment or any(file.first - 1 <= index < file.last for index in indexes):
-                reached = file.last
-            elif file.last <= max(indexes, default=0):
+            follows_segment = file.first <= replayable_up_to + 1
+            follows_snapshot = any(file.first - 1 <= index < file.last for index in snapshot_indexes)
+            if follows_segment or follows_snapshot:
+                replayable_up_to = file.last
+            elif file.last <= max(snapshot_indexes, default=0):
                 self._drop([(file, size)])
         with ignoring(OSError):
-            for other in self._folder.path.parent.iterdir():
-                if other != self._folder.path:
-                    shutil.rmtree(other, ignore_errors=True)
+            for folder in self._folder.path.parent.iterdir():
+                if folder != self._folder.path:
+                    shutil.rmtree(folder, ignore_errors=True)
 
 
-def _on_disk(size: int) -> int:
+def _size_on_disk(size: int) -> int:
     """Return how much room a file takes, which is a whole number of blocks. So `LIMIT` also bounds tiny segments."""
     return size + -size % 4096
 
 
-def _gathered(next_entries: Callable[[int], list[Entry] | None], after: int) -> list[Entry]:
+def _entries_for_segment(next_entries: Callable[[int], list[Entry] | None], after: int) -> list[Entry]:
     """Return the entries for one segment. The Raft log gives only a few at a time if they are not in memory."""
     entries: list[Entry] = []
     size = 0
     while len(entries) < SEGMENT_ENTRIES and size < SEGMENT_BYTES and (more := next_entries(after + len(entries))):
         entries += more
         size += sum(map(len, map(attrgetter("command"), more)))
-        if len(more) != ROWS_AT_ONCE:
+        if len(more) != ROWS_AT_ONCE:  # the log did not stop at its limit on rows
             break
     return entries

@@ -72,64 +72,65 @@ class MemoryGuard:
         self._memory = memory
         self._measure = measure
         self._margin = min(memory * MARGIN_SHARE, LARGEST_MARGIN)
-        self._least_left = self._margin
-        self._due = -inf
-        self._release_due = -inf
-        self._peak = 0  # the largest size of the dict since its shrinking last lifted a refusal
+        self._refuse_below = self._margin
+        self._measure_at = -inf
+        self._release_at = -inf
+        self._peak_dict_bytes = 0  # the largest size of the dict since its shrinking last lifted a refusal
         self.is_short = False
-        """Whether the caches must be small (rule 1)."""
+        """Whether memory is so short that the caches must be small."""
         self.refusal: str | None = None
-        """The message of `DictFull` while values are refused (rule 2)."""
+        """The message of `DictFull` while values are refused."""
         self.largest_write = 0
         """The size of the largest write that is accepted despite `refusal`, in bytes."""
 
     def step(self, now: float, dict_bytes: int) -> None:
         """Measure the memory if that is due, and update the public attributes."""
-        self._peak = max(self._peak, dict_bytes)
-        if now < self._due:
+        self._peak_dict_bytes = max(self._peak_dict_bytes, dict_bytes)
+        if now < self._measure_at:
             return
-        left = self._left(now)
+        free = self._measure_free_bytes(now)
         shortest, longest = PAUSES
-        if left is None:
-            self._due = now + longest
+        if free is None:
+            self._measure_at = now + longest
             return
-        self._due = now + min(max((left - 2 * self._margin) / FASTEST_GROWTH, shortest), longest)
-        if left > 3 * self._margin:
+        self._measure_at = now + min(max((free - 2 * self._margin) / FASTEST_GROWTH, shortest), longest)
+        if free > 3 * self._margin:
             self.is_short = False
-        elif left < 2 * self._margin and not self.is_short:
+        elif free < 2 * self._margin and not self.is_short:
             self.is_short = True
-            logger.warning("%s, so it shrinks its caches, and may soon refuse values", self._describe(left, dict_bytes))
-        self._update_refusal(left, dict_bytes)
+            logger.warning("%s, so it shrinks its caches, and may soon refuse values", self._describe(free, dict_bytes))
+        self._update_refusal(free, dict_bytes)
 
-    def _update_refusal(self, left: int, dict_bytes: int) -> None:
+    def _update_refusal(self, free_bytes: int, dict_bytes: int) -> None:
         """Refuse values if too little memory is left. Accept them again if there is more, or the dict has shrunk."""
-        if left > (1 + FURTHER) * self._margin:
-            self._least_left = self._margin
+        if free_bytes > (1 + FURTHER) * self._margin:
+            self._refuse_below = self._margin
             self.refusal = None
-        elif left < self._least_left or self.refusal is not None:
-            has_shrunk = dict_bytes < SHRUNK * self._peak
-            if has_shrunk and left >= LEAST * self._margin:
-                self._least_left = max((1 - FURTHER) * left, LEAST * self._margin)
-                self._peak = dict_bytes
+        elif free_bytes < self._refuse_below or self.refusal is not None:
+            has_shrunk = dict_bytes < SHRUNK * self._peak_dict_bytes
+            if has_shrunk and free_bytes >= LEAST * self._margin:
+                self._refuse_below = max((1 - FURTHER) * free_bytes, LEAST * self._margin)
+                self._peak_dict_bytes = dict_bytes
                 self.refusal = None
             else:
-                self._refuse(left, dict_bytes)
+                self._refuse(free_bytes, dict_bytes)
 
-    def _left(self, now: float) -> int | None:
-        """Return how much memory is left, after releasing freed memory if that is needed (rule 3)."""
-        left = self._measure()
-        if left is None or left > (1 + FURTHER) * self._margin or now < self._release_due:
-            return left
-        self._release_due = now + RELEASE_EVERY
+    def _measure_free_bytes(self, now: float) -> int | None:
+        """Return how much memory is left, after releasing freed memory if little is left."""
+        free_bytes = self._measure()
+        if free_bytes is None or free_bytes > (1 + FURTHER) * self._margin or now < self._release_at:
+            return free_bytes
+        self._release_at = now + RELEASE_EVERY
         release_freed_memory()
         return self._measure()
 
-    def _refuse(self, left: int, dict_bytes: int) -> None:
-        largest = 1 << int(DOUBLINGS * max(left, 0) / self._margin)
+    def _refuse(self, free: int, dict_bytes: int) -> None:
+        """Refuse writes above a size that shrinks with the free memory. Warn when the refusals begin."""
+        largest = 1 << int(DOUBLINGS * max(free, 0) / self._margin)
         self.largest_write = largest if largest >= SMALLEST_WRITE else 0
         if self.refusal is None:
             why = (
-                f"{self._describe(left, dict_bytes)}. Delete keys, lower the quotas of caches, give the process more "
+                f"{self._describe(free, dict_bytes)}. Delete keys, lower the quotas of caches, give the process more "
                 "memory, or restart it to free memory that is fragmented or leaked. The environment variable "
                 "PYTHONMALLOC=malloc lets large values reuse the memory of small ones"
             )

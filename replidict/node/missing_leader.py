@@ -23,9 +23,9 @@ def has_lost_directory(engine: Engine) -> bool:
     return bool(engine.roster.witnesses) and not engine.log.last_index
 
 
-def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[str]) -> str | None:
-    """Return what a member is waiting for, or None if it has a leader that can commit. `given` are the addresses of
-    `peers=` and the node's own, if it was opened with that."""
+def why_no_leader(engine: Engine, check: FounderCheck | None, given_peers: Sequence[str]) -> str | None:
+    """Return what a member is waiting for, or None if it has a leader that can commit. `given_peers` are the addresses
+    of `peers=` and the node's own, if it was opened with that."""
     state = engine.state
     peers = dict(state.peers)
     has_majority = state.members.is_majority({state.address, *(name for name in peers if peers[name].connected)})
@@ -34,22 +34,22 @@ def why_no_leader(engine: Engine, check: FounderCheck | None, given: Sequence[st
         return None
     if has_lost_directory(engine):
         return _lost_directory(engine)
-    if others := engine.roster.other_histories():
-        return f"an operator, because {two_histories(others[0])}"
+    if conflicting_peers := engine.roster.other_histories():
+        return f"an operator, because {two_histories(conflicting_peers[0])}"
     if check is not None and (objection := check.objection()) is not None:
         return objection
-    shown = state.shown()
-    states = {shown.get(name, name): _connection_state(peer, engine, check) for name, peer in peers.items()}
+    address_of = state.shown()
+    states = {address_of.get(name, name): _connection_state(peer, engine, check) for name, peer in peers.items()}
     states[engine.address] = "this node"
     voters = len(state.members.voters)
     if not has_majority:
-        wanted = f"a majority: {voters // 2 + 1} of the {voters} voters must have the dict open at the same time"
+        awaited = f"a majority: {voters // 2 + 1} of the {voters} voters must have the dict open at the same time"
     elif check is not None and check.awaited:
-        wanted = "the first answers of the other founders"
+        awaited = "the first answers of the other founders"
     else:
-        wanted = "the voters to elect a leader"
+        awaited = "the voters to elect a leader"
     members = ", ".join(f"{address} ({states[address]})" for address in sorted(states))
-    text = f"{wanted}. The directory {state.directory} has the members {members}{_difference(engine, given)}"
+    text = f"{awaited}. The directory {state.directory} has the members {members}{_note_on_peers(engine, given_peers)}"
     if not has_majority and engine.log.last_index:
         text += ". If the missing voters or their disks are gone for good, see `replidict recover --help`"
     return text
@@ -64,13 +64,15 @@ def _connection_state(peer: Peer, engine: Engine, check: FounderCheck | None) ->
     return why or "it has not connected yet"
 
 
-def _difference(engine: Engine, given: Sequence[str]) -> str:
+def _note_on_peers(engine: Engine, given_peers: Sequence[str]) -> str:
     """Return a sentence about `peers=` if that doesn't name the members, and otherwise an empty string."""
     members = engine.state.members
-    if len(given) > 1:
-        if {members.named(address) for address in given} == members.all:
+    if len(given_peers) > 1:
+        if {members.named(address) for address in given_peers} == members.all:
             return ""
-        return f". They differ from peers= ({', '.join(given)}), which changes them only before the first election"
+        return (
+            f". They differ from peers= ({', '.join(given_peers)}), which changes them only before the first election"
+        )
     if not engine.store.member.has_promised_nothing:
         return ""
     return (

@@ -172,9 +172,9 @@ class RaftNode(DictCopy, EngineListener):
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = -inf  # when the first of the timers that `_do_upkeep` collects is due
         self._full_step_due = -inf  # the same, including the timers of the transport, the leases and the reads
-        self._calls_seen = 0
+        self._activity_count = 0
         self._has_asked_leader = False
-        self._refusals = LogThrottle(self.engine.address)
+        self._refusal_throttle = LogThrottle(self.engine.address)
 
     def _cluster_time(self) -> int:
         return self.cluster_clock.now()
@@ -190,7 +190,7 @@ class RaftNode(DictCopy, EngineListener):
             voter=self._settings.voter,
             voter_count=self._settings.voter_count or 1,
             save=store.member.save_promises,
-            enter=self._enter,
+            enter=self._become_member,
             new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
             place=Place(self.engine.autopilot.zone, self.engine.handover.priority),
         )
@@ -199,26 +199,26 @@ class RaftNode(DictCopy, EngineListener):
         """Record this node's limits for a command that starts it later."""
         self._last_run.note_limits(self.engine.state.options)
 
-    def _enter(self, beginning: InitialState) -> None:
+    def _become_member(self, initial_state: InitialState) -> None:
         """Become a member of the cluster that the newcomer has created or joined.
 
         Raises `StorageError` if the cluster spells this node's address differently. The membership is stored by then,
         so the node uses that spelling when it is opened again.
         """
-        own = self.engine.address
-        members = beginning.members
-        spelling = named_among([*members.voters, *members.learners], own)
-        self.store.member.enter(Identity(beginning.cluster_id, beginning.node_id, spelling), members)
-        if spelling != own:
+        address = self.engine.address
+        members = initial_state.members
+        spelling = named_among([*members.voters, *members.learners], address)
+        self.store.member.enter(Identity(initial_state.cluster_id, initial_state.node_id, spelling), members)
+        if spelling != address:
             raise StorageError(
-                f"{own} has joined a cluster that spells its address as {spelling}: open the dict again to use that "
-                "spelling"
+                f"{address} has joined a cluster that spells its address as {spelling}: open the dict again to use "
+                "that spelling"
             )
-        self._last_run.note_cluster(beginning.cluster_id)
-        self.engine.transport.enter(beginning.cluster_id)
+        self._last_run.note_cluster(initial_state.cluster_id)
+        self.engine.transport.enter(initial_state.cluster_id)
         self.engine.enter()
         self.newcomer = None
-        logger.info("%s: is a member of the cluster %s", own, beginning.cluster_id)
+        logger.info("%s: is a member of the cluster %s", address, initial_state.cluster_id)
 
     # -- the engine's listener ----------------------------------------------------------------------------------------
 
@@ -320,7 +320,7 @@ class RaftNode(DictCopy, EngineListener):
         """Log that the token with this name was refused something, unless that happens too often. Only the node's
         thread may call this."""
         text = f"refused: {printable(redacted(why))}"
-        self._refusals.log(f"the token {name!r}", self.engine.clock(), text, most=REFUSAL_LINES)
+        self._refusal_throttle.log(f"the token {name!r}", self.engine.clock(), text, most=REFUSAL_LINES)
 
     # -- opening ------------------------------------------------------------------------------------------------------
 
@@ -343,7 +343,7 @@ class RaftNode(DictCopy, EngineListener):
         self.history.follow()  # lets watchers see the changes that were just applied
         self.statistics.begin_at(self.machine.revision)  # those changes don't count as new writes
         self.first_revision = self.machine.revision
-        self._judge_recovered_copy()
+        self._check_recovered_copy()
         self._update_member_file()
 
     def _skip_lost_revisions(self) -> None:
@@ -358,7 +358,7 @@ class RaftNode(DictCopy, EngineListener):
         self._last_run.note_leases(self.leases.ids)
         self.leases.end_leases_of(self._last_run.dead_leases)
 
-    def _judge_recovered_copy(self) -> None:
+    def _check_recovered_copy(self) -> None:
         """Note whether the copy has the cluster's data and is up to date. If it is ready, let readers in."""
         state = self.engine.state
         first_index_with_data = max(self.store.member.joined_at, 1)  # `joined_at` is 0 for a founder
@@ -366,7 +366,7 @@ class RaftNode(DictCopy, EngineListener):
             self.loaded_at = 0
         if state.is_only_voter:  # no other node can have committed anything
             self.confirmed_at = state.last_applied
-        self._show_if_due()
+        self._allow_reads_if_ready()
 
     def _last_unapplied_write(self) -> int:
         """Return the index of the last entry that will change the state when it is applied, or 0 if there is none."""
@@ -409,7 +409,7 @@ class RaftNode(DictCopy, EngineListener):
             self._has_asked_leader = True
             self.reads.submit(Read(do_nothing))
 
-    def _show_if_due(self) -> None:
+    def _allow_reads_if_ready(self) -> None:
         """Let readers in, if the copy is at least as new as what they may have seen before, and a leader has confirmed
         it.
 
@@ -492,7 +492,7 @@ class RaftNode(DictCopy, EngineListener):
         engine.keep_alive.busy_since = inf
         # A short step only sends and applies log entries and starts reads. That is enough if nothing else has happened
         # since the last step, and no timer is due.
-        is_full = (
+        is_full_step = (
             engine.needs_full_step
             or self._calls
             or self.leases.changed
@@ -504,7 +504,7 @@ class RaftNode(DictCopy, EngineListener):
         )
         self.step_end.stepping = get_ident()
         try:
-            if is_full:
+            if is_full_step:
                 self._take_full_step()
             else:  # a short step
                 if self.machine.coordination.leases.expiring:
@@ -530,7 +530,7 @@ class RaftNode(DictCopy, EngineListener):
             if self.confirmed_at is None:
                 self._seek_confirmation()
             if self.unconfirmed_reads is not None:
-                self._show_if_due()
+                self._allow_reads_if_ready()
             if self.reads.confirmed:
                 self.reads.release()
             if history.waiters.opened or history.waiters.queue:
@@ -543,7 +543,7 @@ class RaftNode(DictCopy, EngineListener):
         # Callers have their answers now, so the rest doesn't delay them.
         if self.store.table.due:
             self._update_table()
-        if is_full:
+        if is_full_step:
             self._do_upkeep()
         elif self.store.table.leftover:  # the shrinker deletes these rows, in a full step
             self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
@@ -573,7 +573,7 @@ class RaftNode(DictCopy, EngineListener):
         self.reads.ahead = False  # whether keys are hidden ahead of the log
         if not self.machine.coordination.leases.expiring or state.last_applied != state.commit_index:
             return
-        upcoming = state.log.entries_from(state.last_applied + 1, 0)  # at most one entry
+        upcoming = state.log.entries_from(state.last_applied + 1, 0)  # a limit of 0 bytes gives at most one entry
         if upcoming and cmd.is_tick(upcoming[0].command):
             tick = cmd.decode(upcoming[0].command)
             if isinstance(tick, cmd.Tick):
@@ -588,7 +588,7 @@ class RaftNode(DictCopy, EngineListener):
         if has_ended_pass:
             self._listener.on_scrubbed()
         self.shrinker.step()
-        self._refusals.tick(engine.clock())
+        self._refusal_throttle.tick(engine.clock())
         has_more_to_sort = self.machine.key_runs.advance(self.machine.next_position)
         if has_more_to_sort:
             engine.needs_full_step = True
@@ -628,7 +628,7 @@ class RaftNode(DictCopy, EngineListener):
         engine = self.engine
         engine.outbox.held.clear()  # these messages wait for a commit to disk, and must never be sent now
         engine.elections.step_down(engine.state.term)
-        engine.read_index.note_time()  # ends the lease
+        engine.read_index.note_time()  # ends the leader's read lease
         try:
             self.store.rescue(engine.state.commit_index)
         except StorageError as error:
@@ -658,9 +658,9 @@ class RaftNode(DictCopy, EngineListener):
     def has_new_calls(self) -> bool:
         """Whether any member has made a write or a linearizable read since this method was last called."""
         # Both numbers only grow: the first with each write, and the second with each read that this node helps with.
-        before = self._calls_seen
-        self._calls_seen = self.machine.revision + self.engine.read_index.served
-        return super().has_new_calls() or self._calls_seen != before
+        before = self._activity_count
+        self._activity_count = self.machine.revision + self.engine.read_index.served
+        return super().has_new_calls() or self._activity_count != before
 
     @override
     def idle_until(self) -> float:
@@ -717,18 +717,18 @@ class RaftNode(DictCopy, EngineListener):
             self.store.file.fail(failure)
         else:
             self._last_run.note_closed()
-        with ExitStack() as ends:  # these run in reverse order, even if one of them raises
-            ends.callback(self.store.close)
-            ends.callback(self.scrubber.close)
-            ends.callback(self.engine.snapshots.close)
-            ends.callback(self._background.join)
-            ends.callback(self._background.close)
-            ends.callback(self.engine.transport.destroy)  # this may take a while, so the callers get their errors first
-            ends.callback(self.step_end.end)
-            ends.callback(self.leases.stop, str(failure))
-            ends.callback(self.history.waiters.wake_all)
-            ends.callback(self.reads.stop, failure)
-            ends.callback(self.proposals.stop, failure)
+        with ExitStack() as stack:  # these run in reverse order, even if one of them raises
+            stack.callback(self.store.close)
+            stack.callback(self.scrubber.close)
+            stack.callback(self.engine.snapshots.close)
+            stack.callback(self._background.join)
+            stack.callback(self._background.close)
+            stack.callback(self.engine.transport.destroy)  # this may be slow, so the callers get their errors first
+            stack.callback(self.step_end.end)
+            stack.callback(self.leases.stop, str(failure))
+            stack.callback(self.history.waiters.wake_all)
+            stack.callback(self.reads.stop, failure)
+            stack.callback(self.proposals.stop, failure)
 
     # -- status -------------------------------------------------------------------------------------------------------
 
@@ -770,10 +770,10 @@ class RaftNode(DictCopy, EngineListener):
         """If this follower's copy is so far behind that its link to the leader must be slow, describe that link."""
         state = self.engine.state
         leader = state.leading_peer
-        behind = self.clock() - self.engine.read_index.fresh_as_of
+        seconds_behind = self.clock() - self.engine.read_index.fresh_as_of
         if leader is None or self.stuck is not None:
             return None
-        return blame_link_to_leader("this node", state.address_of(leader.address), behind, state.options)
+        return blame_link_to_leader("this node", state.address_of(leader.address), seconds_behind, state.options)
 
     def _role(self) -> Any:
         """Return `Status.role`."""
@@ -796,11 +796,11 @@ class RaftNode(DictCopy, EngineListener):
         peers = list(engine.peers.values())
         addresses = engine.state.shown()
 
-        def shown(name: str | None) -> str | None:
+        def leader_address(name: str | None) -> str | None:
             """Return the address of a leader. A stopped node knows of none."""
             return None if stopped or name is None else addresses.get(name, name)
 
-        def all_shown(names: Iterable[str]) -> tuple[str, ...]:
+        def addresses_of(names: Iterable[str]) -> tuple[str, ...]:
             return tuple(sorted(addresses.get(name, name) for name in names))
 
         digest_index, digest = self.machine.digested
@@ -809,14 +809,14 @@ class RaftNode(DictCopy, EngineListener):
         zones = engine.autopilot.zones()
         voter_zones = [zone for name, zone in zones.items() if name in members.voters]
         other_cluster = {address for address, until in self.other_cluster.items() if now < until}
-        other_cluster.update(all_shown(engine.roster.other_histories()))
+        other_cluster.update(addresses_of(engine.roster.other_histories()))
         status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.member.identity.node_id,
             cluster_id=store.member.identity.cluster_id,
             role=self._role(),
             is_leader=engine.state.is_leader and not stopped,
-            leader=shown(engine.state.leader),
+            leader=leader_address(engine.state.leader),
             term=engine.state.term,
             commit_index=engine.state.commit_index,
             applied_index=engine.state.last_applied,
@@ -824,8 +824,8 @@ class RaftNode(DictCopy, EngineListener):
             keys=len(self.machine.items),
             dict_bytes=size_of(self.machine),
             max_dict_bytes=self.machine.max_bytes,
-            peers=all_shown(peer.address for peer in peers),
-            connected=all_shown(peer.address for peer in peers if peer.connected),
+            peers=addresses_of(peer.address for peer in peers),
+            connected=addresses_of(peer.address for peer in peers if peer.connected),
             log_entries=len(store.log),
             log_bytes=store.log.bytes,
             feature_level=self.feature_level.current,
@@ -846,11 +846,11 @@ class RaftNode(DictCopy, EngineListener):
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,
             gil_wait=self.gil.wait,
-            unreachable_leader=shown(engine.links.unreachable_leader()),
+            unreachable_leader=leader_address(engine.links.unreachable_leader()),
             disk_wait=engine.handover.commits.median,
             leader_priority=engine.handover.priority,
             voter_count=None if members.autopilot is None else members.autopilot.voter_count,
-            standbys=all_shown(members.standbys),
+            standbys=addresses_of(members.standbys),
             member_changes=engine.state.changes(),
             zone=engine.autopilot.zone or None,
             voter_zones=tuple(sorted(voter_zones)),

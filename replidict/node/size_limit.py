@@ -94,10 +94,10 @@ class LimitKeeper:
         self._memory = memory
         self._proposed: tuple[int, dict[str, int]] = (0, {})  # the term, and the limits that were proposed in it
         self._has_warned = False
-        self._refusals = 0
+        self._refusals_seen = 0
         self._proposals = proposals
-        self._log_bytes = engine.log.most_memory
-        self._table_bytes = engine.state.store.table.most_bytes
+        self._normal_log_bytes = engine.log.most_memory
+        self._normal_table_bytes = engine.state.store.table.most_bytes
         name = "this node" if engine.address == NO_NETWORK else f"the node {engine.address}"
         self._guard = MemoryGuard(name, memory or 0, memory_left)
 
@@ -110,7 +110,7 @@ class LimitKeeper:
         return machine.level >= cmd.LIMITS_LEVEL and state.options.max_dict_bytes != logged
 
     def step(self) -> None:
-        """Propose the limits if they have changed (rule 2), and warn if the dict is full or nearly so."""
+        """Propose the limits if they have changed, and warn if the dict is full or nearly so."""
         engine = self._engine
         if engine.state.is_leader and self._level.for_next_entry >= cmd.LIMITS_LEVEL and engine.transfer.target is None:
             self._propose()
@@ -119,9 +119,9 @@ class LimitKeeper:
         self.fit_memory(size)
         if (limit := self._machine.size_limit) is None:
             return
-        if refusals > self._refusals and engine.state.is_leader:
+        if refusals > self._refusals_seen and engine.state.is_leader:
             engine.state.warn("a full dict", f"a write was refused with DictFull: {self._describe(size, limit)}")
-        self._refusals = refusals
+        self._refusals_seen = refusals
         if size < WARN_AGAIN_BELOW * limit.bytes:
             self._has_warned = False
         elif size >= WARN_AT * limit.bytes and not self._has_warned:
@@ -129,21 +129,22 @@ class LimitKeeper:
             logger.warning("%s: %s", engine.address, self._describe(size, limit))
 
     def fit_memory(self, size: int) -> None:
-        """Size the caches for a dict of `size` bytes (rule 4), and do what the `MemoryGuard` decides."""
+        """Size the caches for a dict of `size` bytes: the watch history may use the room that the dict doesn't need
+        yet. If memory is short, shrink the caches, and refuse large writes."""
         engine = self._engine
         guard = self._guard
         memory = self._memory
         if memory is None:
             return
         options = engine.state.options
-        history = options.history_bytes
-        if history == Options.history_bytes:  # otherwise the program has chosen it
-            unused = max(_default_limit(options, memory, engine.address) - size, 0)
-            history = min(history, int(memory * HISTORY_SHARE) + unused)
+        history_bytes = options.history_bytes
+        if history_bytes == Options.history_bytes:  # otherwise the program has chosen it
+            unused_bytes = max(_default_limit(options, memory, engine.address) - size, 0)
+            history_bytes = min(history_bytes, int(memory * HISTORY_SHARE) + unused_bytes)
         guard.step(engine.clock(), size)
-        self._history.most_bytes = min(history, SMALL_HISTORY) if guard.is_short else history
-        engine.log.most_memory = min(self._log_bytes, SMALL_LOG) if guard.is_short else self._log_bytes
-        engine.state.store.table.most_bytes = SMALL_LOG if guard.is_short else self._table_bytes
+        self._history.most_bytes = min(history_bytes, SMALL_HISTORY) if guard.is_short else history_bytes
+        engine.log.most_memory = min(self._normal_log_bytes, SMALL_LOG) if guard.is_short else self._normal_log_bytes
+        engine.state.store.table.most_bytes = SMALL_LOG if guard.is_short else self._normal_table_bytes
         engine.state.store.journal.is_memory_short = guard.is_short
         self._proposals.largest_write = guard.largest_write
         self._proposals.out_of_memory = guard.refusal
@@ -160,17 +161,18 @@ class LimitKeeper:
         """Append the members' limits to the log, if they differ from those that it has."""
         engine = self._engine
         state = engine.state
-        term, known = self._proposed
-        if term != state.term:
-            known = {} if self._machine.size_limit is None else self._machine.size_limit.members
-        reported = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
-        reported[state.address] = state.options.max_dict_bytes or 0
-        latest = known | reported  # an absent member keeps its last limit
-        limits = {name: latest[name] for name in sorted(state.members.all) if latest.get(name)}
-        # Until an entry of this term is applied, the log may have later limits than `known`.
-        is_unsure = term != state.term and state.log.term_at(state.last_applied) != state.term
-        if is_unsure and (limits == known or not state.members.all <= reported.keys()):
+        proposal_term, logged_limits = self._proposed
+        if proposal_term != state.term:
+            logged_limits = {} if self._machine.size_limit is None else self._machine.size_limit.members
+        reported_limits = {peer.address: peer.report.max_dict_bytes for peer in engine.peers.values() if peer.report}
+        reported_limits[state.address] = state.options.max_dict_bytes or 0
+        latest_limits = logged_limits | reported_limits  # an absent member keeps its last limit
+        limits = {name: latest_limits[name] for name in sorted(state.members.all) if latest_limits.get(name)}
+        # Until an entry of this term is applied, the log may have later limits than `logged_limits`.
+        is_unsure = proposal_term != state.term and state.log.term_at(state.last_applied) != state.term
+        all_have_reported = state.members.all <= reported_limits.keys()
+        if is_unsure and (limits == logged_limits or not all_have_reported):
             return
-        if limits != known:
+        if limits != logged_limits:
             engine.propose(cmd.encode(cmd.SetLimits(limits)))
         self._proposed = (state.term, limits)

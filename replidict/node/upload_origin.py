@@ -34,8 +34,8 @@ class NodeOrigin(UploadOrigin):
         self._backups = backups
         self._directory = directory
         self.restore_advice = advice
-        for left in directory.glob(f"{UPLOADING}*"):
-            remove(left)
+        for file in directory.glob(f"{UPLOADING}*"):
+            remove(file)
 
     @override
     def facts(self) -> NodeFacts:

@@ -55,12 +55,12 @@ def is_interrupted() -> bool:
     error = sys.exception()
     if error is None and not threading.main_thread().is_alive():
         error = getattr(sys, "last_value", None)  # it has ended the program
-    cancelled = getattr(sys.modules.get("asyncio"), "CancelledError", KeyboardInterrupt)
-    seen = set()
-    while error is not None and id(error) not in seen:
-        if isinstance(error, KeyboardInterrupt | cancelled):
+    cancelled_class = getattr(sys.modules.get("asyncio"), "CancelledError", KeyboardInterrupt)
+    seen_ids = set()
+    while error is not None and id(error) not in seen_ids:
+        if isinstance(error, KeyboardInterrupt | cancelled_class):
             return True
-        seen.add(id(error))
+        seen_ids.add(id(error))
         error = error.__context__
     return False
 

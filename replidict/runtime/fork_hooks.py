@@ -50,8 +50,9 @@ _no_fork = threading.RLock()  # reentrant, because a signal handler may fork whi
 
 
 def open_closed_in_child(open_it: Callable[[], Opened], *, wait: bool = True) -> Opened:
-    """Call `open_it`, and register its result to be closed in every forked child (rule 3). With `wait=False`, raises
-    `BlockingIOError` if another thread is currently forking or calling this function."""
+    """Call `open_it`, and register its result to be closed in every forked child. No fork can happen between the two
+    steps. With `wait=False`, raises `BlockingIOError` if another thread is currently forking or calling this
+    function."""
     lock = _no_fork  # if a signal handler forks meanwhile, the child replaces `_no_fork`
     if not lock.acquire(wait):
         raise BlockingIOError("another thread is forking")
@@ -80,7 +81,7 @@ def in_forked_child(function: Callable[[], object]) -> None:
 
 
 FORK_WAIT = 1.0
-"""How long a fork waits for the threads that use SQLite, in seconds (rule 5)."""
+"""How long a fork waits for the threads that use SQLite, in seconds."""
 
 BRIEF_PAUSE = 0.05
 """How long a thread pauses while the fork still waits for another one, in seconds. A node that paused for the whole
@@ -93,8 +94,8 @@ in_forked_child(_sqlite_users.clear)
 
 @contextmanager
 def using_sqlite(wake: Callable[[], object] = lambda: None) -> Iterator[None]:
-    """Make forks wait until the calling thread leaves this block or calls `pause_for_fork` (rule 5). If the thread
-    sleeps in the block, `wake` must wake it."""
+    """Make forks wait until the calling thread leaves this block or calls `pause_for_fork`, so that no child inherits a
+    locked mutex of SQLite. If the thread sleeps in the block, `wake` must wake it."""
     ident = threading.get_ident()
     is_nested = ident in _sqlite_users
     _sqlite_users.setdefault(ident, wake)
@@ -113,7 +114,7 @@ def pause_for_fork() -> None:
         return
     paused.add(threading.get_ident())
     _wait_until(lambda: _paused is not paused, BRIEF_PAUSE)
-    if paused.issuperset(_sqlite_users.copy()):
+    if paused.issuperset(_sqlite_users.copy()):  # all have paused, so the fork is about to happen
         _wait_until(lambda: _paused is not paused, 2 * FORK_WAIT)
     else:
         paused.discard(threading.get_ident())
@@ -158,9 +159,9 @@ def at_end_of_child(function: Callable[[], object]) -> None:
         return
     if function not in _at_end:
         _at_end.append(function)
-    end = threading.Thread(target=_end_after_threads, name="end of this process", daemon=False)
-    if _ending.setdefault("", end) is end:
-        importlib.import_module("multiprocessing.util").Finalize(None, _begin_end, (end,), exitpriority=0)
+    final_thread = threading.Thread(target=_end_after_threads, name="end of this process", daemon=False)
+    if _ending.setdefault("", final_thread) is final_thread:
+        importlib.import_module("multiprocessing.util").Finalize(None, _begin_end, (final_thread,), exitpriority=0)
 
 
 def _begin_end(end: threading.Thread) -> None:
@@ -173,9 +174,9 @@ def _begin_end(end: threading.Thread) -> None:
 def _end_after_threads() -> None:
     """Wait for the other threads of this process, except the main thread and daemon threads. Then call the functions
     that were passed to `at_end_of_child`."""
-    kept = threading.main_thread(), threading.current_thread()
-    while left := [each for each in threading.enumerate() if not (each.daemon or each in kept)]:
-        left[0].join()
+    exempt = threading.main_thread(), threading.current_thread()
+    while running := [each for each in threading.enumerate() if not (each.daemon or each in exempt)]:
+        running[0].join()
     with ExitStack() as functions:  # like `atexit`: runs in reverse order, and continues after an error
         for function in _at_end:
             functions.callback(function)
@@ -197,7 +198,7 @@ def _forked() -> None:
 
 
 def workers_will_be_forked() -> bool:
-    """Whether this is uWSGI's first process, and its workers have yet to be forked (rule 2)."""
+    """Whether this is uWSGI's first process, and its workers have yet to be forked."""
     uwsgi: Any = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id():
         return False
@@ -234,23 +235,23 @@ def before_threads(path: str | os.PathLike[str]) -> None:
 
 
 def leave_signals_to_others() -> None:
-    """In the calling thread, block the signals with which uWSGI stops its workers (rule 4)."""
+    """In the calling thread, block the signals with which uWSGI stops its workers."""
     if sys.platform != "win32" and "uwsgi" in sys.modules:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP, signal.SIGINT, signal.SIGTERM])
 
 
 def _hook_uwsgi(uwsgi: Any) -> None:
-    """Make uWSGI call `_forked` in each worker (rule 1)."""
+    """Make uWSGI call `_forked` in each worker, because it doesn't run Python's fork hooks."""
     if uwsgi.masterpid():  # without a master process, `uwsgidecorators` can't be imported
         with suppress(ImportError):
             # The module replaces the hook when it is imported, so import it before adding ours.
             importlib.import_module("uwsgidecorators")
-    others: Callable[[], object] | None = getattr(uwsgi, "post_fork_hook", None)
+    previous_hook: Callable[[], object] | None = getattr(uwsgi, "post_fork_hook", None)
 
     def forked() -> None:
         _forked()
-        if others is not None:
-            others()
+        if previous_hook is not None:
+            previous_hook()
 
     uwsgi.post_fork_hook = forked
 

@@ -55,7 +55,7 @@ SAMPLES = 10
 """The figures are means of this many samples."""
 
 LONG_SAMPLES = 2
-"""The program is busy if at least this many samples were long (rule 2). One could be a garbage collection."""
+"""The program is busy if at least this many samples were long. One could be a garbage collection."""
 
 NAP = 0.0001
 """How long the thread sleeps for a sample, in seconds. Another thread needs about this long to wake up."""
@@ -64,13 +64,13 @@ IDLE_SHARE = 0.1
 """If the other threads have used less than this share of a processor, the wait is taken to be 0, without a sample."""
 
 BUSY_SHARE = 0.6
-"""A busy program stays busy while the other threads use at least this share of a processor (rule 2)."""
+"""A busy program stays busy while the other threads use at least this share of a processor."""
 
 LINGER = 0.5
 """How long the switch interval stays lowered after the last call, in seconds."""
 
 FUTILE_WAKEUPS = 20
-"""A thread starves if it is woken this often in vain during one wait for the GIL (rule 6)..."""
+"""A thread starves if it is woken this often in vain during one wait for the GIL..."""
 
 STARVED_WAIT = 0.01
 """... that wait takes at least this many seconds..."""
@@ -97,7 +97,7 @@ class GilMonitor:
         self._samples = deque([(0.0, 0.0)] * SAMPLES, SAMPLES)  # as `wait` and `unaided_wait`
         self._sampled_at = -inf
         self._sample_due = -inf if self._enabled else inf
-        self._others = 0.0
+        self._others_cpu_time = 0.0
         self.wait = 0.0
         """How long the thread has recently waited each time it needed the GIL, in seconds."""
         self.unaided_wait = 0.0
@@ -143,22 +143,22 @@ class GilMonitor:
 
     def _sample(self, now: float) -> None:
         """Measure one wait for the GIL, unless the other threads are idle, and update the public attributes."""
-        others = _time_of_other_threads()
-        share = (others - self._others) / (now - self._sampled_at)
-        if share < IDLE_SHARE:
+        others_cpu_time = _time_of_other_threads()
+        cpu_share = (others_cpu_time - self._others_cpu_time) / (now - self._sampled_at)
+        if cpu_share < IDLE_SHARE:
             self._samples.extend([(0.0, 0.0)] * SAMPLES)
         else:
             interval = sys.getswitchinterval()
             began = clock()
             sleep(NAP)
-            wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
+            wait = max(min(clock() - began - NAP, _time_of_other_threads() - others_cpu_time), 0.0)
             is_long = wait >= 0.8 * interval
             self._samples.append((wait, scaled_wait(wait, interval, _unlowered_interval()) if is_long else 0.0))
         self._sampled_at = now
-        self._others = others
+        self._others_cpu_time = others_cpu_time
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
-        self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and share >= BUSY_SHARE)
+        self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and cpu_share >= BUSY_SHARE)
         nonblocking.keep_gil(self, self.is_busy)
 
 
@@ -194,26 +194,27 @@ _lowered: float | None = None
 
 
 def starvation_check(seconds: float) -> Callable[[], None]:
-    """Return a function to call after sleeping for `seconds`. It lowers the interval if the thread starved (rule 6).
+    """Return a function to call after sleeping for `seconds`. It lowers the interval if the thread starved, which means
+    that it was woken again and again without getting the GIL.
 
     A node's own thread would notice that too late, because it needs the GIL many times in each step.
     """
     wakes_at = clock() + seconds
     wakeups_before = count_wakeups()
     interval_before = sys.getswitchinterval()
-    total_before = process_time()
+    cpu_time_before = process_time()
     times_before = thread_times() if _wanted else {}  # not under gevent, which may have thousands of threads
 
     def has_one_busy_thread() -> bool:
-        used = [time - times_before.get(thread, 0.0) for thread, time in thread_times().items()]
-        return max(used, default=0.0) >= LOOP_SHARE * (process_time() - total_before)
+        cpu_times = [time - times_before.get(thread, 0.0) for thread, time in thread_times().items()]
+        return max(cpu_times, default=0.0) >= LOOP_SHARE * (process_time() - cpu_time_before)
 
     def check() -> None:
         global _starved_until
         wait = clock() - wakes_at
         interval = max(min(interval_before, sys.getswitchinterval()), SHORTEST_SWITCH_INTERVAL)
-        timeouts = wait / interval  # a waiting thread also wakes up after each interval
-        futile_wakeups = count_wakeups() - wakeups_before - timeouts
+        expected_wakeups = wait / interval  # a waiting thread also wakes up after each interval
+        futile_wakeups = count_wakeups() - wakeups_before - expected_wakeups
         if wait >= STARVED_WAIT and futile_wakeups >= FUTILE_WAKEUPS and has_one_busy_thread():
             with _lock:
                 _starved_until = clock() + STARVED_LINGER

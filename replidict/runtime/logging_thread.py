@@ -60,17 +60,17 @@ class Logger:
         """Log a line. If `error` is true, include the traceback of the current exception. `name` selects another
         logger, because a node's thread must not look one up: that takes the lock of `logging`."""
         writer = _writers[-1] if _writers else None
-        thread = own_thread_name()
-        if writer is None or thread is None:
-            chosen = logging.getLogger(name) if name else self._logger
-            chosen.log(level, text, *arguments, exc_info=error, stacklevel=2)
+        thread_name = own_thread_name()
+        if writer is None or thread_name is None:  # the program's own threads log directly
+            target = logging.getLogger(name) if name else self._logger
+            target.log(level, text, *arguments, exc_info=error, stacklevel=2)
         elif writer.lines.qsize() < LINES_MAX:
             frame = sys._getframe(1)
-            what = sys.exc_info() if error else None
+            exc_info = sys.exc_info() if error else None
             code = frame.f_code
             name = name or self._logger.name
-            record = name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
-            writer.lines.put(_Line(time.time(), threading.get_ident(), thread, record))
+            record = name, level, code.co_filename, frame.f_lineno, text, arguments, exc_info, code.co_name
+            writer.lines.put(_Line(time.time(), threading.get_ident(), thread_name, record))
         else:
             writer.dropped += 1
 
@@ -114,6 +114,7 @@ class LogWriter:
             await_exit(self._thread)
 
     def _run(self) -> None:
+        """Write the queued lines until `finish` is called, and report any that were dropped."""
         leave_signals_to_others()
         try:
             while (line := self._next_line()) is not None:
@@ -204,12 +205,12 @@ class LogThrottle:
         """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
         if (key, level) not in self._counts and len(self._counts) >= KEYS_MAX:
             key = "other hosts"
-        known = key, level
-        minute = self._counts.get(known)
+        subject = key, level
+        minute = self._counts.get(subject)
         if minute is None or now >= minute.until:
-            self._report(known)
+            self._report(subject)
             minute = _Minute(now + INTERVAL)
-            self._counts[known] = minute
+            self._counts[subject] = minute
         minute.module = sys._getframe(1).f_globals["__name__"]
         if minute.lines < most:
             minute.lines += 1
@@ -219,13 +220,13 @@ class LogThrottle:
 
     def tick(self, now: float) -> None:
         """Log how many lines were left out, for each key whose minute is over."""
-        for known, minute in list(self._counts.items()):
+        for subject, minute in list(self._counts.items()):
             if now >= minute.until:
-                self._report(known)
+                self._report(subject)
 
-    def _report(self, known: tuple[str, int]) -> None:
-        key, level = known
-        minute = self._counts.pop(known, None)
+    def _report(self, subject: tuple[str, int]) -> None:
+        key, level = subject
+        minute = self._counts.pop(subject, None)
         if minute is not None and minute.left_out:
-            text = "%s: %d more like that about %s within a minute"
+            text = "%s: %d more like that about %s within a minute were not logged"
             logger.log(level, text, self._me, minute.left_out, key, name=minute.module)

@@ -35,13 +35,13 @@ def memory_left() -> int | None:
     if sys.platform == "linux":
         with ignoring(OSError):  # for instance because no descriptor is left
             pages = Path("/proc/self/statm").read_bytes().split()
-            _, resident, of_files, _, _, data, _ = (int(each) * resource.getpagesize() for each in pages)
-            used = [
-                (_resident_limit(int(time.monotonic() / LIMIT_KEPT)), resident - of_files),
+            _, resident, file_backed, _, _, data, _ = (int(each) * resource.getpagesize() for each in pages)
+            limits_and_usage = [
+                (_resident_limit(int(time.monotonic() / LIMIT_KEPT)), resident - file_backed),
                 (resource.getrlimit(resource.RLIMIT_DATA)[0], data),
                 (resource.getrlimit(resource.RLIMIT_AS)[0], data),  # the C library fills the rest with reservations
             ]
-            left = min((limit - size for limit, size in used if limit > 0), default=None)
+            left = min((limit - size for limit, size in limits_and_usage if limit > 0), default=None)
     return left
 
 
@@ -72,13 +72,13 @@ def cgroup_limits(process: Path = Path("/proc/self")) -> Iterator[int]:
             continue
         kind = system_fields[0]
         root = mount_fields[3]
-        top = Path(mount_fields[4].replace("\\040", " "))
+        mount_point = Path(mount_fields[4].replace("\\040", " "))
         # A container may see only its own group, mounted under a path that is not the one in `paths`.
-        below = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
-        for group in (below, *below.parents):
+        own_group = paths[kind].relative_to(root) if paths[kind].is_relative_to(root) else PurePosixPath()
+        for group in (own_group, *own_group.parents):
             for name in _LIMIT_FILES[kind]:
                 with ignoring(OSError, ValueError):  # the file is absent, or says "max"
-                    yield int((top / group / name).read_text())
+                    yield int((mount_point / group / name).read_text())
 
 
 if sys.platform == "win32":

@@ -47,7 +47,7 @@ DIRECTORY = getattr(os, "O_DIRECTORY", 0)
 """A flag for `os.open`, to open a directory. It is 0 on Windows, where directories can't be opened."""
 
 OPEN_FILES_STAY = sys.platform == "win32"
-"""True if the system prevents open files from being removed or renamed (rule 1)."""
+"""True if the system prevents open files from being removed or renamed."""
 
 FSYNC_STOPS_IN_CACHE = sys.platform == "darwin"
 """True if `fsync` leaves the data in the disk's cache, where a power cut loses it. `sync_descriptor` never does."""
@@ -126,11 +126,11 @@ def system_timeout(seconds: float) -> float:
 
 
 SIGNALS_EVERY = 0.1
-"""On Windows, a thread that waits for a lock wakes up at this interval, in seconds, to handle signals (rule 3)."""
+"""On Windows, a thread that waits for a lock wakes up at this interval, in seconds, to handle signals."""
 
 
 def _acquire(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
-    """Like `Lock.acquire`, but signals are handled during the wait (rule 3)."""
+    """Like `Lock.acquire`, but signals are handled during the wait."""
     end = clock() + timeout if timeout >= 0 else inf
     while blocking and (left := end - clock()) > 0:
         if lock.acquire(timeout=min(left, SIGNALS_EVERY)):
@@ -197,7 +197,7 @@ if sys.platform == "win32":
 
     def _keep_from_other_users(path: str) -> None:
         """Allow only this user, the file's owner, the system and administrators to use a file, which is created if
-        necessary (rule 5). A file system without permissions, such as exFAT, ignores that."""
+        necessary. A file system without permissions, such as exFAT, ignores that."""
         import ctypes
         from ctypes import byref, c_void_p
 
@@ -280,13 +280,13 @@ def read_from_disk(descriptor: int, size: int, offset: int) -> bytes:
     """Like `read_at`, but bypass the system's cache where that is possible, and leave the cache as it is."""
     if sys.platform == "linux":
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
-        skipped = offset % mmap.PAGESIZE  # the offset, the length and the buffer must all be aligned
-        end = skipped + size
+        padding = offset % mmap.PAGESIZE  # the offset, the length and the buffer must all be aligned
+        end = padding + size
         try:
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
             with mmap.mmap(-1, end + -end % mmap.PAGESIZE) as buffer:
-                count = os.preadv(descriptor, [buffer], offset - skipped)
-                return buffer[skipped : min(end, count)]
+                count = os.preadv(descriptor, [buffer], offset - padding)
+                return buffer[padding : min(end, count)]
         except OSError as error:
             if error.errno not in (errno.EINVAL, errno.ENOMEM):  # `EINVAL`: the file system can't do it
                 raise
@@ -371,8 +371,8 @@ def user_id() -> int:
 
 
 def listen_alone(sock: socket.socket) -> None:
-    """Let a socket bind to a port despite lingering connections, but not if another socket is listening on that port
-    (rule 4)."""
+    """Let a socket bind to a port despite lingering connections, but not if another socket is listening on that
+    port."""
     if sys.platform == "win32":
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
     else:
@@ -412,7 +412,7 @@ PIPE_READ_BYTES = 4096
 
 
 class PipeEnd:
-    """One end of a pipe that wakes a thread. On Windows it is a socket (rule 2).
+    """One end of a pipe that wakes a thread. On Windows it is a socket, because Windows can't poll pipes.
 
     The descriptor is closed when this object is garbage-collected. A thread that uses `number` must therefore keep a
     reference to the object, or the system may reuse the number for another file.

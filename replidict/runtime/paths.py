@@ -36,9 +36,9 @@ def warn_if_remote(location: object, what: str, advice: str) -> None:
     """Warn of a path that is written as for scp, rsync or rclone. Released programs may mean a local one by it, so it
     is not refused. The warning shows only the host, because the rest may have a password."""
     if isinstance(location, str | os.PathLike) and not os.path.isabs(location):
-        found = _REMOTE.match(os.fsdecode(location))
-        if found is not None:
-            host = found["after_user"] or found["host"] or found["share"]
+        match = _REMOTE.match(os.fsdecode(location))
+        if match is not None:
+            host = match["after_user"] or match["host"] or match["share"]
             warnings.warn(
                 f"{what} '{host}...' looks remote, but is taken for a path on this machine: {advice}. If you mean "
                 "that local path, give it as an absolute one",

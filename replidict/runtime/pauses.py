@@ -58,11 +58,11 @@ def seconds_paused(within: float) -> float:
     # After a pause, the caller may run before the observers have recorded it.
     unrecorded = [pause for asleep in observers.values() for pause in _pause_since(asleep, now)]
     total = 0.0
-    counted = -inf
+    counted_until = -inf
     for began, ended in sorted([*_pauses.copy(), *unrecorded]):
-        if ended > max(now - within, counted):
-            total = total + ended - max(began, counted)
-            counted = ended
+        if ended > max(now - within, counted_until):  # several threads may report the same pause
+            total = total + ended - max(began, counted_until)
+            counted_until = ended
     return total
 
 

@@ -78,50 +78,52 @@ if sys.platform == "linux":
 
         def __init__(self) -> None:
             self._poller = createPoller("auto")
-            self._few = set[int]()
+            self._in_poll = set[int]()
             self._epoll: select.epoll | None = None
-            self._crowd: dict[int, Callback] = {}
+            self._in_epoll: dict[int, Callback] = {}
             self._process = process_id()
             self.poll = self._poller.poll  # type: ignore[method-assign]  # saves a call in each step
 
         @override
         def subscribe(self, descr: int, callback: Callback, eventMask: int) -> None:
-            if descr not in self._crowd and (descr in self._few or len(self._few) < FEW or not self._has_epoll()):
-                self._few.add(descr)
+            fits_in_poll = descr in self._in_poll or len(self._in_poll) < FEW
+            if descr not in self._in_epoll and (fits_in_poll or not self._open_epoll()):
+                self._in_poll.add(descr)
                 self._poller.subscribe(descr, callback, eventMask)
                 return
             assert self._epoll is not None
             events = select.EPOLLIN if eventMask & POLL_EVENT_TYPE.READ else 0
             events |= select.EPOLLOUT if eventMask & POLL_EVENT_TYPE.WRITE else 0
             if self._process == process_id():  # a forked child shares the `epoll` with its parent
-                (self._epoll.modify if descr in self._crowd else self._epoll.register)(descr, events)
-            self._crowd[descr] = callback
+                (self._epoll.modify if descr in self._in_epoll else self._epoll.register)(descr, events)
+            self._in_epoll[descr] = callback
 
-        def _has_epoll(self) -> bool:
+        def _open_epoll(self) -> bool:
+            """Create the `epoll` unless it exists. Returns False if that is impossible."""
             if self._epoll is None:
                 try:
                     self._epoll = select.epoll()
                 except OSError:  # no descriptor is left
                     return False
-                self._poller.subscribe(self._epoll.fileno(), self._on_crowd, POLL_EVENT_TYPE.READ)
+                self._poller.subscribe(self._epoll.fileno(), self._on_epoll_ready, POLL_EVENT_TYPE.READ)
             return True
 
         @override
         def unsubscribe(self, descr: int) -> None:
-            if self._epoll is None or self._crowd.pop(descr, None) is None:
-                self._few.discard(descr)
+            if self._epoll is None or self._in_epoll.pop(descr, None) is None:
+                self._in_poll.discard(descr)
                 self._poller.unsubscribe(descr)
-            elif not self._crowd:
+            elif not self._in_epoll:
                 self._poller.unsubscribe(self._epoll.fileno())
                 self._epoll.close()
                 self._epoll = None
             elif self._process == process_id():
                 self._epoll.unregister(descr)
 
-        def _on_crowd(self, _descr: int, _mask: int) -> None:
+        def _on_epoll_ready(self, _descr: int, _mask: int) -> None:
             for descr, events in () if self._epoll is None else self._epoll.poll(0):
                 mask = POLL_EVENT_TYPE.READ if events & select.EPOLLIN else 0
                 mask |= POLL_EVENT_TYPE.WRITE if events & select.EPOLLOUT else 0
                 mask |= POLL_EVENT_TYPE.ERROR if events & (select.EPOLLERR | select.EPOLLHUP) else 0
-                if (callback := self._crowd.get(descr)) is not None:  # an earlier callback may have removed it
+                if (callback := self._in_epoll.get(descr)) is not None:  # an earlier callback may have removed it
                     callback(descr, mask)

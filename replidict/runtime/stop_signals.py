@@ -68,13 +68,13 @@ def is_from_signal(error: BaseException) -> bool:
 @contextmanager
 def handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
     """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
-    before = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
+    previous_handlers = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
     try:
-        for number in before:
+        for number in previous_handlers:
             signal.signal(number, lambda number, _: handler(number))
         yield
     finally:
-        for number, old in before.items():
+        for number, old in previous_handlers.items():
             signal.signal(number, old)
 
 
@@ -89,18 +89,18 @@ def exiting_on_signals() -> AbstractContextManager[None]:
 @contextmanager
 def on_stop_signal(listener: Callable[[int], object]) -> Iterator[None]:
     """Call `listener` with each SIGTERM or SIGINT during the block. It runs in a signal handler, and must not block."""
-    call = object()
+    call_id = object()
     try:
-        _listeners[call] = listener
+        _listeners[call_id] = listener
         with suppress(ValueError):  # raised outside the main thread
             _install()
-            _in_main_thread.add(call)
+            _in_main_thread.add(call_id)
         yield
     finally:
-        if _in_main_thread == {call}:
+        if _in_main_thread == {call_id}:
             _restore()
-        _in_main_thread.discard(call)
-        _listeners.pop(call, None)
+        _in_main_thread.discard(call_id)
+        _listeners.pop(call_id, None)
 
 
 def _install() -> None:

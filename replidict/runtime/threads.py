@@ -87,15 +87,15 @@ class Latch:
         """Wait until the flag is set, for `timeout` seconds at most. Returns whether it is set."""
         if self.is_set:
             return True
-        mine = WaitLock()
-        mine.acquire()
-        self._waiting.append(mine)
+        lock = WaitLock()
+        lock.acquire()
+        self._waiting.append(lock)
         try:
             if not self.is_set:
-                acquire(mine, True, -1 if timeout is None else min(max(timeout, 0.0), operating_system.SECONDS_MAX))
+                acquire(lock, True, -1 if timeout is None else min(max(timeout, 0.0), operating_system.SECONDS_MAX))
         finally:
             try:
-                self._waiting.remove(mine)
+                self._waiting.remove(lock)
             except ValueError:
                 reraise_signal()  # already removed by `set`
         return self.is_set
@@ -178,7 +178,7 @@ def in_own_thread() -> bool:
 def own_thread_name() -> str | None:
     """Return the name of the calling thread if it belongs to this package, otherwise None.
 
-    Use this instead of `threading.current_thread`. For a thread that was started without `threading` (rule 3), that
+    Use this instead of `threading.current_thread`. For a thread that was started without `threading`, that
     function creates a dummy object that is never removed.
     """
     return _names.get(get_ident())
@@ -204,7 +204,7 @@ def node_thread() -> Iterator[None]:
 
 
 def start_program_thread(run: Callable[[], None], name: str, *, daemon: bool) -> None:
-    """Run one of the program's functions in a new `threading.Thread`. Any thread may call this, even a node's (rule 3).
+    """Run one of the program's functions in a new `threading.Thread`. Any thread may call this, even a node's.
     Raises `RuntimeError` if no thread can be started."""
 
     def begin() -> None:
@@ -224,13 +224,13 @@ def end_daemons_quietly() -> None:
     threading.excepthook = partial(_unless_daemon, threading.excepthook)
 
 
-def _unless_daemon(others: Callable[[Any], object], failed: threading.ExceptHookArgs) -> None:
-    is_daemon = failed.thread is not None and failed.thread.daemon
-    if not (is_daemon and issubclass(failed.exc_type, ReplidictError)):
-        others(failed)
+def _unless_daemon(previous_hook: Callable[[Any], object], failure: threading.ExceptHookArgs) -> None:
+    is_daemon = failure.thread is not None and failure.thread.daemon
+    if not (is_daemon and issubclass(failure.exc_type, ReplidictError)):
+        previous_hook(failure)
 
 
-def _begins(thread: threading.Thread) -> bool:
+def _has_begun_anyway(thread: threading.Thread) -> bool:
     """Wait up to `_FIRST_STEPS` seconds for a thread whose `Thread.start` was interrupted by an exception. Returns
     whether the thread has begun to run."""
     deadline = clock() + _FIRST_STEPS
@@ -253,24 +253,25 @@ class OwnThread:
         caller may then try again."""
         if not self._to_start:
             return
-        taken: deque[threading.Thread] = deque()
+        claimed: deque[threading.Thread] = deque()
         try:
-            taken.extend(map(call, [self._to_start.pop]))  # one call into C, which no signal can interrupt
-            before = threading.stack_size()
+            # This is `claimed.append(self._to_start.pop())` as one call into C, which no signal can interrupt.
+            claimed.extend(map(call, [self._to_start.pop]))
+            old_stack_size = threading.stack_size()
             try:
                 threading.stack_size(STACK_BYTES)
                 if in_node_thread():
                     _thread.start_new_thread(self._run, ())  # `Thread.start` takes locks, which could deadlock
                 else:
-                    taken[0].start()
+                    claimed[0].start()
             finally:
-                threading.stack_size(before)
+                threading.stack_size(old_stack_size)
         except IndexError:
             return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler
             has_failed = isinstance(error, RuntimeError) and not from_signal(error)
-            if taken and (has_failed or not _begins(taken[0])):
-                self._to_start.extend(taken)
+            if claimed and (has_failed or not _has_begun_anyway(claimed[0])):
+                self._to_start.extend(claimed)  # so that a later call can start it
             raise
 
     @property
@@ -463,7 +464,7 @@ class Workers:
         self._name = name
         self._free = list(range(threads))  # the unused thread numbers
         self._work: OrderedDict[Hashable, Callable[[], object]] = OrderedDict()
-        self._signals: SimpleQueue[None] = SimpleQueue()  # one item for each queued job, to wake a thread
+        self._wakeups: SimpleQueue[None] = SimpleQueue()  # one item for each queued job, to wake a thread
         self._threads: dict[int, OwnThread] = {}
         self._idle: set[int] = set()
         self._closed = False
@@ -482,36 +483,36 @@ class Workers:
         if self._closed:
             return False
         self._work[key] = work
-        self._signals.put(None)
-        if self._closed:
+        self._wakeups.put(None)
+        if self._closed:  # it was closed meanwhile
             return not self.withdraw(key)
         needs_thread = len(self._idle) < len(self._work)
-        if needs_thread and not self._start() and not self._threads:  # no thread will ever run the job
+        if needs_thread and not self._start_thread() and not self._threads:  # no thread will ever run the job
             return not self.withdraw(key)
         return True
 
-    def _start(self) -> bool:
+    def _start_thread(self) -> bool:
         """Start another thread unless the limit is reached. Returns False if the system can't start one."""
         try:
-            place = self._free.pop()
+            number = self._free.pop()
         except IndexError:
             return True
         # A daemon thread, so that a blocked job can't keep the program from exiting.
-        thread = OwnThread(lambda: self._run(place), self._name)
-        self._threads[place] = thread
+        thread = OwnThread(lambda: self._run(number), self._name)
+        self._threads[number] = thread
         try:
             thread.start()
         except BaseException as error:
             if not thread.begun:
-                self._leave(place)
+                self._release_number(number)
             if isinstance(error, RuntimeError) and not from_signal(error):
                 return False
             raise
         return True
 
-    def _leave(self, place: int) -> None:
-        del self._threads[place]
-        self._free.append(place)
+    def _release_number(self, number: int) -> None:
+        del self._threads[number]
+        self._free.append(number)
 
     @property
     def is_unused(self) -> bool:
@@ -522,26 +523,26 @@ class Workers:
         """Withdraw the job with this key. Returns False if the job has already begun."""
         return self._work.pop(key, None) is not None
 
-    def _run(self, place: int) -> None:
+    def _run(self, number: int) -> None:
         try:
-            while (work := self._next(place)) is not None:
+            while (work := self._next_job(number)) is not None:
                 work()
                 del work  # otherwise this variable would keep the job's objects alive until the next job
         finally:  # also if a job raises SystemExit
-            self._leave(place)
+            self._release_number(number)
             if self._work and not self._closed:  # `put` may have queued a job while this thread was exiting
-                self._start()
+                self._start_thread()
 
-    def _next(self, place: int) -> Callable[[], object] | None:
+    def _next_job(self, number: int) -> Callable[[], object] | None:
         """Wait for a job. Returns None if the thread should exit, because it is idle or the pool is closed."""
         while not self._closed:
-            self._idle.add(place)
+            self._idle.add(number)
             try:
-                self._signals.get(timeout=IDLE)
+                self._wakeups.get(timeout=IDLE)
             except Empty:
                 return None
             finally:
-                self._idle.discard(place)
+                self._idle.discard(number)
             try:
                 return self._work.popitem(last=False)[1]
             except KeyError:
@@ -553,7 +554,7 @@ class Workers:
         self._closed = True
         self._work.clear()
         for _ in range(len(self._threads)):
-            self._signals.put(None)
+            self._wakeups.put(None)
 
     def join(self, timeout: float | None = None) -> None:
         """Wait until the jobs in progress have finished, for at most `timeout` seconds each."""

@@ -86,18 +86,18 @@ def sampler() -> Callable[[], Sample | None]:
 
 def _sample(thread: int, cpu_time: Callable[[], float]) -> Sample | None:
     """Look at the innermost function of this package that a thread is running."""
-    top: FrameType | None = sys._current_frames().get(thread)
-    frame = top
+    top_frame: FrameType | None = sys._current_frames().get(thread)
+    frame = top_frame
     while frame is not None and not frame.f_globals.get("__name__", "").startswith("replidict."):
         frame = frame.f_back
-    if top is None or frame is None:
+    if top_frame is None or frame is None:
         return None
     try:
         thread_time = cpu_time()
         process_time = time.process_time()
     except OSError:
         return None
-    description = f"{top.f_code.co_qualname} ({top.f_code.co_filename}, line {top.f_lineno})"
+    description = f"{top_frame.f_code.co_qualname} ({top_frame.f_code.co_filename}, line {top_frame.f_lineno})"
     uses_files = frame.f_globals["__name__"].startswith(_FILE_MODULES)
     # The place refers to the frame itself, because a later call's frame could get the same id.
     return Sample((frame, frame.f_lasti), description, uses_files, thread_time, process_time)
@@ -113,8 +113,8 @@ class Watchdog:
         self._sample = sample
         self._turn = -1
         self._checked_at = now
-        self._last: Sample | None = None
-        self._seconds = 0.0  # how long the thread has made no progress
+        self._last_sample: Sample | None = None
+        self._stalled_for = 0.0  # how long the thread has made no progress
         self._log_at = limit
 
     def check(self, turn: int, now: float) -> Stuck | None:
@@ -123,44 +123,45 @@ class Watchdog:
         self._checked_at = now
         if turn != self._turn:
             self._turn = turn
-            self._progressed(0.0, None)
+            self._note_progress(0.0, None)
             return None
-        if elapsed <= INTERVAL + LATE:
-            self._seconds += elapsed
-        if self._seconds < LOOK_AFTER:
+        if elapsed <= INTERVAL + LATE:  # after a late check, the whole process may have been paused
+            self._stalled_for += elapsed
+        if self._stalled_for < LOOK_AFTER:
             return None
-        before = self._last
-        self._last = self._sample()
-        last = self._last
-        if last is None or (before is not None and _has_progressed(before, last, elapsed)):
-            self._progressed(LOOK_AFTER, last)
+        previous_sample = self._last_sample
+        self._last_sample = self._sample()
+        sample = self._last_sample
+        if sample is None or (previous_sample is not None and _has_progressed(previous_sample, sample, elapsed)):
+            self._note_progress(LOOK_AFTER, sample)
             return None
-        if self._seconds < self._limit:
+        if self._stalled_for < self._limit:
             return None
-        if self._seconds >= self._log_at:
+        if self._stalled_for >= self._log_at:
             self._log_at += LOG_EVERY
             cause = (
-                "its disk does not respond. Check the disk, and the kernel's log" if last.uses_files else
+                "its disk does not respond. Check the disk, and the kernel's log" if sample.uses_files else
                 "its thread is blocked. A finalizer or a codec that runs in this thread must not wait for anything"
             )  # fmt: skip
             logger.error(
                 "%s: this node has been stuck for %.0f s in %s, and can't write, vote or lead: %s",
-                self._name, self._seconds, last.description, cause,
+                self._name, self._stalled_for, sample.description, cause,
             )  # fmt: skip
-        return Stuck("disk" if last.uses_files else "code", self._seconds)
+        return Stuck("disk" if sample.uses_files else "code", self._stalled_for)
 
-    def _progressed(self, seconds: float, sample: Sample | None) -> None:
-        if self._seconds >= self._limit:
-            logger.warning("%s: this node runs again, after it was stuck for %.0f s", self._name, self._seconds)
-        self._seconds = seconds
-        self._last = sample
+    def _note_progress(self, seconds: float, sample: Sample | None) -> None:
+        if self._stalled_for >= self._limit:
+            logger.warning("%s: this node runs again, after it was stuck for %.0f s", self._name, self._stalled_for)
+        self._stalled_for = seconds
+        self._last_sample = sample
         self._log_at = self._limit
 
 
 def _has_progressed(before: Sample, after: Sample, elapsed: float) -> bool:
     if before.place != after.place:
         return True
-    own = after.thread_time - before.thread_time
-    total = after.process_time - before.process_time
+    thread_cpu = after.thread_time - before.thread_time
+    process_cpu = after.process_time - before.process_time
     # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.
-    return after.uses_files and (own > 0.05 * elapsed or (own > 0.0005 * elapsed and total > 0.05 * elapsed))
+    is_computing = thread_cpu > 0.05 * elapsed or (thread_cpu > 0.0005 * elapsed and process_cpu > 0.05 * elapsed)
+    return after.uses_files and is_computing

@@ -86,12 +86,12 @@ class ClientState:
         self.token = token
         self.token_id = connection.session.token_id
         self.under_way: dict[int, PendingRequest] = {}  # by request id
-        self.since = now  # when the client last had a pending request or read part of an answer
-        self.taken = 0
+        self.active_at = now  # when the client last had a pending request or read part of an answer
+        self.sent_bytes = 0  # the connection's count as of the last `Clients.deadline`
 
     @property
     def held(self) -> int:
-        """How many bytes the client's incomplete request and unsent answers use (rule 3)."""
+        """How many bytes the client's incomplete request and unsent answers use."""
         return self.connection.session.held + self.connection.queued
 
     @property
@@ -127,14 +127,14 @@ class Clients:
         """`queue` sends a frame to a client. `part` sends a client a last message and then disconnects it. `drop`
         disconnects a client without a message. The last two arguments of `drop` are the reason's code and text."""
         self._queue = queue
-        self._part = part
+        self._send_and_close = part
         self._drop = drop
         self.room = BYTES_MAX + max_frame_bytes
         self._listener: RequestListener | None = None
         self._clients: dict[int, ClientState] = {}  # by a number that is never reused
         self._places = Shares()
         self._bytes = Shares()
-        self._last = 0
+        self._last_number = 0
 
     def serve_with(self, listener: RequestListener) -> None:
         """Pass requests to this listener. Until this is called, clients are told that the node is not ready."""
@@ -154,25 +154,28 @@ class Clients:
         """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id
         while not self._places.take(token_id, CLIENTS_MAX):
+            # If the token has used up its own share instead, only one of its own clients can make room.
             is_full = self._places.is_within_share(token_id, CLIENTS_MAX)
             idle = [each for each in self._clients.values() if each.idle and (is_full or each.token_id == token_id)]
             if not idle:
-                many = f"{CLIENTS_MAX} clients, its maximum" if is_full else "no room for more clients with this token"
-                self._disconnect_with_error(connection, f"this node has {many}: try another")
+                lack = f"{CLIENTS_MAX} clients, its maximum" if is_full else "no room for more clients with this token"
+                self._disconnect_with_error(connection, f"this node has {lack}: try another node")
                 return
-            self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
-        self._last += 1
+            self._drop(
+                min(idle, key=lambda client: client.active_at).connection, "dropped", "a new client takes its place"
+            )
+        self._last_number += 1
         token = None if token_id is None else TokenInUse(token_id, self._access_of(token_id) or _NOTHING)
-        self._clients[self._last] = ClientState(connection, now, token)
-        connection.client = self._last
+        self._clients[self._last_number] = ClientState(connection, now, token)
+        connection.client = self._last_number
 
     def remove(self, number: int) -> None:
         """Remove a client that was disconnected."""
         client = self._clients.pop(number)
         self._places.give_back(client.token_id)
-        for asked in client.under_way.values():
-            self._bytes.give_back(client.token_id, asked.size)
-            self._on_over(number, asked.request)
+        for pending in client.under_way.values():
+            self._bytes.give_back(client.token_id, pending.size)
+            self._on_over(number, pending.request)
 
     def on_message(self, number: int, request: Request, now: float) -> None:
         """Accept a client's request, or disconnect the client if it exceeds a limit."""
@@ -182,18 +185,17 @@ class Clients:
             self._disconnect_with_error(client.connection, f"the request id {request.id} is invalid or in use")
         elif self._listener is None:
             self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
-        elif (ended := self._ended(client)) is not None:
-            self._queue(client.connection, self.frame(replace(ended, id=request.id)))
-            self._end_requests(number)
+        elif (token_error := self._token_error(client)) is not None:
+            self._queue(client.connection, self.frame(replace(token_error, id=request.id)))
+            self._enforce_token(number)
             self.check_room(number)
         elif len(client.under_way) >= REQUESTS_MAX or not self._bytes.take(client.token_id, self.room, size):
-            self._disconnect_with_error(
-                client.connection, f"too much at once: wait for the answers to {REQUESTS_MAX} requests"
-            )
+            why = f"too much at once: over {REQUESTS_MAX} pending requests, or too many bytes. Wait for the answers"
+            self._disconnect_with_error(client.connection, why)
         else:
             begin_by = now + request.timeout if request.timeout else inf
             client.under_way[request.id] = PendingRequest(request, size, begin_by)
-            client.since = now
+            client.active_at = now
             self._listener.on_request(number, request)
 
     def answer(self, number: int, request_id: int, framed: bytes, last: bool) -> Literal["sent", "full", "gone"]:
@@ -202,7 +204,7 @@ class Clients:
         Returns "full" if the client's send queue is full and the caller must try again later, "gone" if the client is
         no longer waiting for the answer, and "sent" otherwise.
         """
-        self._end_requests(number)
+        self._enforce_token(number)
         client = self._clients.get(number)
         if client is None or client.connection.dead or request_id not in client.under_way:
             return "gone"
@@ -219,9 +221,12 @@ class Clients:
         buffers have grown."""
         client = self._clients.get(number)
         while client is not None and client.held and sum(each.held for each in self._clients.values()) > self.room:
-            large = [each for each in self._clients.values() if each.held > BYTES_MAX // CLIENTS_MAX]
-            victim = min(large, key=lambda each: (each.token is None, max(each.since, each.connection.heard_at)))
-            if victim.connection.idle:
+            above_share = [each for each in self._clients.values() if each.held > BYTES_MAX // CLIENTS_MAX]
+            # Clients with a token go first, and among them the one that was active least recently.
+            victim = min(
+                above_share, key=lambda each: (each.token is None, max(each.active_at, each.connection.heard_at))
+            )
+            if victim.connection.idle:  # nothing is unsent, so an incomplete request takes the memory
                 victim.connection.session.forget()
                 self._disconnect_with_error(
                     victim.connection, "the requests of all clients together take too much memory: try again"
@@ -243,9 +248,9 @@ class Clients:
     def check_tokens(self) -> None:
         """Fail the reads of clients whose token has ended, and disconnect those clients. Call this regularly."""
         for number in list(self._clients):
-            self._end_requests(number)
+            self._enforce_token(number)
 
-    def _ended(self, client: ClientState) -> FailedAnswer | None:
+    def _token_error(self, client: ClientState) -> FailedAnswer | None:
         """Return the error for a client whose token has ended or lost a right. Otherwise, give it any new rights."""
         if (token := client.token) is None:
             return None
@@ -256,18 +261,18 @@ class Clients:
             client.token = TokenInUse(token.id, current)
         return None
 
-    def _end_requests(self, number: int) -> None:
+    def _enforce_token(self, number: int) -> None:
         """If a client's token has ended, fail its reads, and disconnect it once its writes are answered."""
         client = self._clients.get(number)
-        if client is None or (ended := self._ended(client)) is None:
+        if client is None or (token_error := self._token_error(client)) is None:
             return
         for request, size, _ in list(client.under_way.values()):
             if number in self._clients and not isinstance(request, WriteRequest):  # sending may disconnect the client
                 del client.under_way[request.id]
                 self._bytes.give_back(client.token_id, size)
-                self._queue(client.connection, self.frame(replace(ended, id=request.id)))
+                self._queue(client.connection, self.frame(replace(token_error, id=request.id)))
         if number in self._clients and not client.under_way:
-            self._disconnect(client.connection, ended)
+            self._disconnect(client.connection, token_error)
 
     def waits(self, number: int, request_id: int) -> bool:
         """Whether this client is still waiting for an answer to this request. Can be called from any thread."""
@@ -283,17 +288,17 @@ class Clients:
         reason's code and text."""
         client = self._clients[number]
         connection = client.connection
-        if connection.taken != client.taken or (client.under_way and connection.idle):
-            client.taken = connection.taken
-            client.since = now
-        for asked in list(client.under_way.values()):
-            if now >= asked.begin_by:
-                self._on_over(number, asked.request)
+        if connection.sent_bytes != client.sent_bytes or (client.under_way and connection.idle):
+            client.sent_bytes = connection.sent_bytes
+            client.active_at = now
+        for pending in list(client.under_way.values()):
+            if now >= pending.begin_by:
+                self._on_over(number, pending.request)
         if not connection.idle:
-            return client.since + STALL_MAX, "stalled", "it does not read its answers"
+            return client.active_at + STALL_MAX, "stalled", "it does not read its answers"
         if connection.session.held:
             return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of a request"
-        return client.since + IDLE_MAX, "dropped", "it is idle"
+        return client.active_at + IDLE_MAX, "dropped", "it is idle"
 
     def needs_pings(self, number: int) -> bool:
         """Whether a client is waiting for an answer."""
@@ -306,7 +311,7 @@ class Clients:
         if connection.session.token_id is not None and connection.queued > BYTES_MAX // CLIENTS_MAX:
             self._drop(connection, "dropped", last.text)  # `check_room` would no longer count its unsent answers
         else:
-            self._part(connection, self.frame(last))
+            self._send_and_close(connection, self.frame(last))
 
 
 # -- unauthenticated connections --------------------------------------------------------------------------------------
@@ -345,8 +350,8 @@ def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | N
         return None
     [(busiest_host, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
     of_host = [each for each in waiting if _host(each.remote) == busiest_host]
-    least = min(map(_progress, of_host))
-    return random.choice([each for each in of_host if _progress(each) == least])
+    least_progress = min(map(_progress, of_host))
+    return random.choice([each for each in of_host if _progress(each) == least_progress])
 
 
 def _progress(connection: SocketConnection) -> tuple[int, bool]:

@@ -53,7 +53,7 @@ def _issue(password: bytes) -> tuple[bytes, bytes]:
 
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "replidict")])
-    issued = x509.CertificateBuilder(
+    certificate = x509.CertificateBuilder(
         issuer_name=name,
         subject_name=name,
         public_key=key.public_key(),
@@ -61,8 +61,8 @@ def _issue(password: bytes) -> tuple[bytes, bytes]:
         not_valid_before=datetime.datetime(2000, 1, 1),
         not_valid_after=datetime.datetime(9999, 12, 31),
     ).sign(key, hashes.SHA256())
-    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
-    return issued.public_bytes(Encoding.DER), issued.public_bytes(Encoding.PEM) + private
+    key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))
+    return certificate.public_bytes(Encoding.DER), certificate.public_bytes(Encoding.PEM) + key_pem
 
 
 def _load(context: ssl.SSLContext, pem: bytes, password: bytes) -> None:

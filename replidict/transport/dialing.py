@@ -73,7 +73,7 @@ class Pair:
         self._pause = PAUSE_FIRST
         self._changed_at = now  # when `live` was last opened or lost
         self._logged: set[str] = set()  # the kinds of failures logged since the last connection
-        self._met = False  # whether the peer has ever connected
+        self._has_connected = False  # whether the peer has ever connected
         self._missed_since = inf
         self._why_lost = ""  # why the last connection has ended
         self.why_failed = ""
@@ -101,9 +101,9 @@ class Pair:
         return self.greater or now >= self._changed_at + MISSED_CALL
 
     def crossed(self, now: float) -> bool:
-        """Whether to refuse a connection from the peer, because this side has only just opened its own (rule 2)."""
-        mine = self.live is not None and self.live.called is not None
-        return self.greater and mine and now < self._changed_at + MISSED_CALL
+        """Whether to refuse a connection from the peer, because this side has only just opened its own."""
+        is_outgoing = self.live is not None and self.live.called is not None
+        return self.greater and is_outgoing and now < self._changed_at + MISSED_CALL
 
     def opened(self, connection: SocketConnection, address: str, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
@@ -115,18 +115,18 @@ class Pair:
         self.targets = []
         self._pause = PAUSE_FIRST
         self._logged.clear()
-        self._met = True
+        self._has_connected = True
         self._missed_since = inf
         self.why_failed = ""
 
     def lost(self, now: float, why: str) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
-        brief = now < self._changed_at + MISSED_CALL
+        was_brief = now < self._changed_at + MISSED_CALL
         self.live = None
         self._changed_at = now
         self._why_lost = why
-        self._wait(now)
-        return brief
+        self._schedule_retry(now)
+        return was_brief
 
     def last_heard(self, now: float) -> str:
         """Return why there is no connection, or an empty string if nothing is known yet. Thread-safe."""
@@ -137,10 +137,10 @@ class Pair:
 
     def unreachable(self, now: float, code: str) -> int | None:
         """Record a failed attempt to connect. Returns the level at which to log the failure, or None if one of the same
-        kind has already been logged (rule 3)."""
-        self._wait(now)
+        kind has already been logged."""
+        self._schedule_retry(now)
         level = logging.INFO if code == "crossed" else logging.WARNING
-        if code in ("occupied", "early", "moved") or (code == "absent" and not self._met):
+        if code in ("occupied", "early", "moved") or (code == "absent" and not self._has_connected):
             # At first, these are normal: the founders don't all start at the same moment, and a connection from before
             # a restart may not have timed out yet.
             self._missed_since = min(self._missed_since, now)
@@ -156,7 +156,7 @@ class Pair:
         self._logged.add(code)
         return is_first
 
-    def _wait(self, now: float) -> None:
+    def _schedule_retry(self, now: float) -> None:
         """Schedule a retry with backoff, or an immediate one if the peer has an untried socket address."""
         if not self.targets:
             self.due = now + self._pause
@@ -189,7 +189,7 @@ class Dialing:
         """`add` creates a `SocketConnection`. Its arguments are a socket that is already connecting, the peer's host,
         the peer, and the time by which the socket must be connected."""
         self._loopback_only = loopback_only
-        self._add = add
+        self._add_connection = add
         self._log_throttle = log_throttle
         self._timeout = timeouts.connect
         self._threads: list[CallInThread[Any]] = []  # not finished yet
@@ -203,9 +203,9 @@ class Dialing:
             return False
         try:
             host, port = split_address(peer.address)
-            peer.targets = peer.targets or self._find(peer, host, port, now)
+            peer.targets = peer.targets or self._targets_of(peer, host, port, now)
             if peer.targets:
-                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer, now + self._timeout)
+                peer.calling = self._add_connection(dial(peer.targets.pop(0)), host, peer, now + self._timeout)
                 return True
             if now >= peer.looked_up_since + MISSED_AFTER:
                 self.failed(peer, now, "lookup", "its name is still being looked up")
@@ -214,7 +214,7 @@ class Dialing:
             self.failed(peer, now, "unreachable", reason(error))
         return False
 
-    def _find(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
+    def _targets_of(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
         """Return the socket addresses of a peer, or an empty list while it has to wait for a lookup."""
         if self._loopback_only and not is_loopback(host):
             raise ReplidictError(
@@ -223,7 +223,7 @@ class Dialing:
         if peer.lookup is None:
             if targets := numeric(host, port):
                 return targets
-            peer.lookup = self._begin(partial(look_up, host, port), "replidict-lookup")
+            peer.lookup = self._start_thread(partial(look_up, host, port), "replidict-lookup")
             peer.looked_up_since = now
         if not peer.lookup.done():
             if not peer.remembered or now < peer.looked_up_since + LOOKUP_TIMEOUT:
@@ -265,7 +265,9 @@ class Dialing:
         """Start checking whether a process is listening at a peer's address."""
         host, port = split_address(peer.address)
         if not self._loopback_only or is_loopback(host):
-            self.probes[peer.node.id] = self._begin(partial(refuses, host, port, self._timeout), "replidict-probe")
+            self.probes[peer.node.id] = self._start_thread(
+                partial(refuses, host, port, self._timeout), "replidict-probe"
+            )
 
     def take_refused(self) -> list[str]:
         """Remove the probes that have finished. Returns the names of the peers that refuse connections."""
@@ -278,7 +280,7 @@ class Dialing:
                         refused.append(address)
         return refused
 
-    def _begin(self, function: Callable[[], Returned], name: str) -> CallInThread[Returned]:
+    def _start_thread(self, function: Callable[[], Returned], name: str) -> CallInThread[Returned]:
         call = CallInThread(function, name)
         self._threads = [call, *(each for each in self._threads if not each.done())]
         return call
@@ -309,20 +311,20 @@ def refuses(host: str, port: int, timeout: float) -> bool:
     after `ROUNDS` attempts. Raises `ReplidictError` if the name can't be resolved."""
     targets = look_up(host, port)
     for _ in range(ROUNDS):
-        codes: set[int | None] = set()
+        outcomes: set[int | None] = set()
         for target in targets:
-            codes |= {_call(target, timeout)} - _UNUSABLE
-            if codes - {errno.ECONNREFUSED}:
+            outcomes |= {_try_connecting(target, timeout)} - _UNUSABLE
+            if outcomes - {errno.ECONNREFUSED}:  # this address doesn't refuse, so the others don't matter
                 break
-        if None in codes:  # no answer
+        if None in outcomes:  # no answer
             return False
-        if codes == {errno.ECONNREFUSED}:
+        if outcomes == {errno.ECONNREFUSED}:
             return True
         time.sleep(ROUND_INTERVAL)
     return False
 
 
-def _call(target: Target, timeout: float) -> int | None:
+def _try_connecting(target: Target, timeout: float) -> int | None:
     """Connect to one address. Returns 0 if the connection was accepted, the error number if it failed, or None if there
     was no answer."""
     try:

@@ -130,22 +130,22 @@ class TlsPipe:
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes. Returns no bytes during the TLS handshake."""
-        received = self._in
-        parts = []
-        received.write(data)
+        incoming = self._in
+        records = []
+        incoming.write(data)
         self.incomplete = False
         try:
             if not self.up:
                 self._ssl.do_handshake()
                 self.up = True
-            while received.pending:  # OpenSSL takes one record at a time, and `read` returns all of it
-                if not (part := self._ssl.read(_RECORD)):
+            while incoming.pending:  # OpenSSL takes one record at a time, and `read` returns all of it
+                if not (record := self._ssl.read(_RECORD)):
                     raise WireError("tls", "the peer has ended TLS")
-                parts.append(part)
+                records.append(record)
         except OSError as error:
             self._raise_unless_incomplete(error)
             self.incomplete = True
-        return b"".join(parts)
+        return b"".join(records)
 
     def _raise_unless_incomplete(self, error: OSError) -> None:
         import ssl

@@ -364,26 +364,27 @@ class WireSession:
         Raises only `WireError`, either during the call or while the caller iterates over the result.
         """
         if self.state is not SessionState.OPEN:
-            return () if self.state is SessionState.FAILED or not data else self._receive_all(data, True)
+            return () if self.state is SessionState.FAILED or not data else self._receive_all(data, in_handshake=True)
         try:
-            if (tls := self.tls) is not None:
-                data = tls.decrypt(data)
+            if (tls_pipe := self.tls) is not None:
+                data = tls_pipe.decrypt(data)
             if (body := self._reader.whole(data)) is None:
-                return self._receive_all(data, False)
-            message = self._message(body)
+                return self._receive_all(data, in_handshake=False)
+            message = self._decode_message(body)
         except WireError:
             self.state = SessionState.FAILED
             raise
-        self.incomplete = tls is not None and tls.incomplete
+        self.incomplete = tls_pipe is not None and tls_pipe.incomplete
         return () if message is None else (message,)
 
     def _receive_all(self, data: bytes | memoryview, in_handshake: bool) -> Iterator[Received | Opened]:
+        """The general case of `receive`, for bytes that are not exactly one message."""
         try:
             for body in self._reader.cut(self._decrypt_handshake(data) if in_handshake else data):
                 if self.state is not SessionState.OPEN:
-                    if self._advance(body):
+                    if self._advance_handshake(body):
                         yield OPENED
-                elif (message := self._message(body)) is not None:
+                elif (message := self._decode_message(body)) is not None:
                     yield message
             self.incomplete = self._reader.held > 0 or (self.tls is not None and self.tls.incomplete)
         except WireError:
@@ -393,10 +394,11 @@ class WireSession:
     def _decrypt_handshake(self, data: bytes | memoryview) -> bytes | memoryview:
         """Begin TLS if the peer does, and go on with the handshake once TLS is up. Returns the plain text."""
         if not self.heard:
-            self._sniff(data[0])
+            self._check_first_byte(data[0])
         elif self.state is SessionState.AWAIT_TLS and self.tls is None and data[0] and not self._reader.held:
+            # The initiator begins TLS. A first byte of 0 would begin its `Refused` instead.
             assert self._certificate is not None
-            self._begin_tls(self._certificate.context)  # a first byte of 0 begins the initiator's `Refused`
+            self._begin_tls(self._certificate.context)
         if self.tls is None:
             return data
         data = self.tls.decrypt(data)
@@ -407,15 +409,15 @@ class WireSession:
         elif self.tls.up and self.state is SessionState.AWAIT_TLS:
             if self._reader.held:  # these bytes would be taken for the beginning of the encrypted stream
                 raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
-            own = self._certificate if self._called is None else None
-            self._begin_proofs(self.tls.peer_certificate() if own is None else own.der)
+            own_certificate = self._certificate if self._called is None else None  # the proofs cover the acceptor's
+            self._begin_proofs(self.tls.peer_certificate() if own_certificate is None else own_certificate.der)
         return data
 
     def _begin_tls(self, context: ssl.SSLContext | None) -> None:
         assert context is not None
         self.tls = TlsPipe(context, server=self._called is None)
         if self._called is not None:
-            self.tls.decrypt(b"")
+            self.tls.decrypt(b"")  # makes TLS produce its first handshake message
 
     def answer_token(self, verifier: bytes, certificate: Certificate) -> None:
         """Go on with the handshake of a peer that names the token with this verifier."""
@@ -442,26 +444,26 @@ class WireSession:
     def take_output(self) -> list[bytes]:
         """Return the frames that the session itself has generated. The caller must send them before any other
         frame."""
-        taken = self.output
+        frames = self.output
         self.output = []
-        return taken
+        return frames
 
     def encrypt(self, data: bytes | memoryview) -> bytes | memoryview:
         """Encrypt bytes for the network. The result also includes anything TLS itself has to send, so `data` may be
         empty."""
         return data if self.tls is None else self.tls.encrypt(data)
 
-    def _sniff(self, first: int) -> None:
+    def _check_first_byte(self, first_byte: int) -> None:
         """Check from the first byte that the peer begins with TLS if, and only if, this side is in TLS mode. A client
         with a token always begins in plain text."""
         self.heard = True
         # The first byte is 0 in a handshake frame, and 20 to 23 in a TLS record.
-        if first != 0 and not 20 <= first <= 23:
+        if first_byte != 0 and not 20 <= first_byte <= 23:
             raise WireError("protocol", "the peer is not a replidict node: it speaks another protocol")
         if self._security.mode == "tls" and self._called is None:
-            if first != 0:  # otherwise `_check_mode` decides
+            if first_byte != 0:  # otherwise `_check_mode` decides
                 self._begin_tls(self._security.server)
-        elif (self.tls is not None) != (first != 0):
+        elif (self.tls is not None) != (first_byte != 0):  # only one side speaks TLS
             self.tls = None  # send the reason unencrypted, so that the peer can read it
             self._refuse_for_tls()
 
@@ -469,26 +471,26 @@ class WireSession:
         self._refuse("mode", f"one side speaks TLS, and {self._me.address} is in mode {self._security.mode!r}: "
                      "give nodes and clients the same tls= or secret=")  # fmt: skip
 
-    def _advance(self, body: bytearray) -> bool:
+    def _advance_handshake(self, body: bytearray) -> bool:
         """Take one step of the handshake (see the diagram above). Returns True after the last one."""
-        calling = self._called is not None
+        is_initiator = self._called is not None
         if self.state is SessionState.AWAIT_TLS or self.names_token:
-            self._read(body)  # raises the peer's reason if this is a refusal
+            self._decode_handshake(body)  # raises the peer's reason if this is a refusal
             raise WireError("protocol", "the peer sent plain text instead of beginning TLS")
         if self.state is SessionState.AWAIT_HELLO:
             self._on_hello(body)
             return False
         if self.state is SessionState.AWAIT_PROOF:
-            self._check_proof(self._read(body))
-            if not calling:
+            self._check_proof(self._decode_handshake(body))
+            if not is_initiator:
                 self._send_proof()
                 self.state = SessionState.AWAIT_PING
                 return False
             self.output.append(frame(PING))
         elif body != PING:
-            self._read(body)
-            raise WireError("protocol", "the handshake did not end in a ping")
-        if self.farewell is not None:
+            self._decode_handshake(body)  # raises the peer's reason if this is a refusal
+            raise WireError("protocol", "the peer did not send the ping that ends the handshake")
+        if self.farewell is not None:  # a non-member may send only its list of members
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         elif self.token_id is not None or (self.is_client and not self.keeps_copy):
             self._reader.max_bytes = self._max_frame_bytes
@@ -527,7 +529,7 @@ class WireSession:
         if (token := security.token) is not None:
             self._sides = Side(token.proof(transcript)), Side(nodes_proof(token.verifier, transcript))
         elif security.mode == "secret":
-            as_saved = self.peer.release.level < TYPED_LEVEL
+            as_saved = self.peer.release.level < TYPED_LEVEL  # such a release uses the secret as its file has it
             # A client has no keys yet, because it learns the cluster id only from the node's `Hello`.
             key = self._keys[1 if as_saved else 0] if self._keys else security.stretch(self.peer.cluster_id, as_saved)
             self._sides = sides_of(key, transcript)
@@ -545,18 +547,18 @@ class WireSession:
 
     def _read_hello(self, body: bytearray) -> Hello:
         try:
-            first = decode_preamble(body)
+            preamble = decode_preamble(body)
         except _UNDECODABLE as error:
             raise WireError("protocol", "the peer is not a replidict node, or not of a release known here") from error
-        if isinstance(first, Preamble) and first.magic == MAGIC and first.version != VERSION:
+        if isinstance(preamble, Preamble) and preamble.magic == MAGIC and preamble.version != VERSION:
             self._refuse("version", f"{self._me.address} speaks version {VERSION} of the protocol, not "
-                         f"{first.version}: bring all nodes to the same release")  # fmt: skip
-        hello = self._read(body)
+                         f"{preamble.version}: bring all nodes to the same release")  # fmt: skip
+        hello = self._decode_handshake(body)
         if not isinstance(hello, Hello) or hello.magic != MAGIC:
             raise WireError("protocol", "the handshake did not begin with a hello")
         return hello
 
-    def _read(self, body: bytearray) -> Hello | Proof:
+    def _decode_handshake(self, body: bytearray) -> Hello | Proof:
         """Decode a handshake frame. Raises `WireError` if it is invalid, or if the peer refuses this side."""
         try:
             message = decode_handshake(body)
@@ -586,30 +588,30 @@ class WireSession:
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
         me = self._me
-        other = printable(hello.address) or "a client"
-        calling = self._called is not None
+        peer_name = printable(hello.address) or "a client"
+        is_initiator = self._called is not None
         if hello.release.level < OLDEST.level:
-            self._refuse("version", f"{other} runs replidict {hello.release.version}, and "
+            self._refuse("version", f"{peer_name} runs replidict {hello.release.version}, and "
                          f"{me.address or 'this client'} {THIS.version}, which talks to {OLDEST.version} and later: "
                          "upgrade it")  # fmt: skip
-        self._check_mode(hello, other)
-        caller = me if calling else hello
-        called_cluster_id = hello.cluster_id if calling else me.cluster_id
+        self._check_mode(hello, peer_name)
+        caller = me if is_initiator else hello
+        called_cluster_id = hello.cluster_id if is_initiator else me.cluster_id
         self.is_client = not caller.address
         if not self.is_client and not me.cluster_id:
             self._refuse("early", f"{me.address} is not a member of any cluster yet")
         if not self.is_client and hello.cluster_id in me.old_clusters:
-            self._refuse("cluster", f"{other} belongs to another cluster: the old one, from which {me.address} was "
+            self._refuse("cluster", f"{peer_name} belongs to another cluster: the old one, from which {me.address} was "
                          "recovered. To bring that node back, empty its directory")  # fmt: skip
         accepts_any_cluster = self.is_client and not caller.cluster_id
         if caller.cluster_id != called_cluster_id and not accepts_any_cluster:
-            self._refuse("cluster", f"{other} belongs to another cluster than {me.address or 'this client'}: check "
+            self._refuse("cluster", f"{peer_name} belongs to another cluster than {me.address or 'this client'}: check "
                          "that both have the same addresses in address= and peers=, spelled the same way. To enter a "
                          "running cluster, use join=")  # fmt: skip
         if hello.address == me.address:
-            self._refuse("address", f"two nodes go by the address {other}: give each its own address=")
+            self._refuse("address", f"two nodes go by the address {peer_name}: give each its own address=")
         if self.is_client:
-            if not calling and hello.node_id:
+            if not is_initiator and hello.node_id:
                 self._refuse("address", "a node needs an address, and a client has no node id")
             if self._any_name:
                 self._check_name(hello.address)
@@ -617,20 +619,20 @@ class WireSession:
             if self.keeps_copy:
                 self._decode = _undecoded
             else:
-                self._decode = decode_answer if calling else decode_request
-        elif not calling:
+                self._decode = decode_answer if is_initiator else decode_request
+        elif not is_initiator:
             self._check_name(hello.address)
         elif hello.address != self._called:
-            self._refuse("address", f"the node at {self._called} calls itself {other}: spell addresses the same on "
+            self._refuse("address", f"the node at {self._called} calls itself {peer_name}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
         elif self._is_another(hello):  # refuse before the proof, or that member would take this call for a clone's
-            self._refuse("moved", f"another member has the address {other} now")
+            self._refuse("moved", f"another member has the address {peer_name} now")
         self.peer = hello
 
-    def _check_mode(self, hello: Hello, other: str) -> None:
+    def _check_mode(self, hello: Hello, peer_name: str) -> None:
         """Refuse a peer that protects the connection in another way than this side."""
         security = self._security
-        me = self._me.address or "this client"
+        own_name = self._me.address or "this client"
         if security.token is not None:
             return  # a node takes a token in every mode
         if hello.token_id and self._called is None:
@@ -641,19 +643,19 @@ class WireSession:
         elif security.mode == "tls" and self.tls is None:
             self._refuse_for_tls()
         elif hello.mode != security.mode:
-            self._refuse("mode", f"{me} is in mode {security.mode!r} and {other} in mode {hello.mode!r}: "
+            self._refuse("mode", f"{own_name} is in mode {security.mode!r} and {peer_name} in mode {hello.mode!r}: "
                          "give nodes and clients the same tls= or secret=")  # fmt: skip
 
     def _check_name(self, address: str) -> None:
         """Refuse the peer if `address` is invalid or doesn't match the peer's TLS certificate."""
         try:
             host, _ = split_address(address)
-            named = self.tls is None or self.tls.peer_is(host, self._security.names)
+            matches = self.tls is None or self.tls.peer_is(host, self._security.names)
         except ReplidictError as error:
             self._refuse("address", str(error))
         except WireError as error:
             self._refuse(error.code, error.text)
-        if not named:
+        if not matches:
             self._refuse("name", f"the certificate of {address} names neither {host} nor one of "
                          f"names={self._security.names}")  # fmt: skip
 
@@ -667,19 +669,19 @@ class WireSession:
             self._sides = Side(nodes_proof(self._verifier, self._transcript)), Side()
             self.token_id = self.peer.token_id
             return
-        expected = self._sides_of_acceptor() if self._sides is None else [self._sides]
-        self._sides = next((sides for sides in expected if hmac.compare_digest(proof.mac, sides[1].proof)), None)
+        candidates = self._sides_of_acceptor() if self._sides is None else [self._sides]
+        self._sides = next((sides for sides in candidates if hmac.compare_digest(proof.mac, sides[1].proof)), None)
         if self._sides is None:
-            one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
+            node, peer = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
             if self._security.token is not None:
-                self._refuse("secret", f"{other} can't prove that it belongs to the cluster of this token")
-            self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
-        self.old_secret = self._sides not in expected[:2]  # the current secret has two keys
+                self._refuse("secret", f"{peer} can't prove that it belongs to the cluster of this token")
+            self._refuse("secret", f"{node} and {peer} were given different secrets: give both the same secret=")
+        self.old_secret = self._sides not in candidates[:2]  # the current secret has two keys
         if self.is_client:
             return
         self.proven = True
-        if (refused := self._admit(self.peer)) is not None:
-            code, text = refused
+        if (refusal := self._admit(self.peer)) is not None:
+            code, text = refusal
             if code == "member":
                 self.farewell = self._bid_farewell()
                 self.unwelcome = text
@@ -692,17 +694,18 @@ class WireSession:
             return [(Side(), Side())]
         return [sides_of(key, self._transcript)[::-1] for key in self._keys]
 
-    def _message(self, body: bytearray) -> Received | None:
+    def _decode_message(self, body: bytearray) -> Received | None:
         """Return the message in a body, or None if it is a ping."""
         if len(body) > 1:
             try:
                 return self._decode(body)
             except _UNDECODABLE as error:
-                raise WireError("protocol", f"a frame that is not a message: {printable(str(error))}") from error
+                why = printable(str(error))
+                raise WireError("protocol", f"the peer sent a frame that is not a message: {why}") from error
         if body == CLOSE:
             raise WireError("closed", "the peer closed it", by_peer=True)
         if body != PING:
-            raise WireError("protocol", "an unknown control frame")
+            raise WireError("protocol", "the peer sent an unknown control frame")
         return None
 
     def refusal(self, code: str, text: str) -> WireError:

@@ -121,9 +121,10 @@ class LoopbackEntrance:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.sendall(caller.nonce, NO_SIGPIPE)
         self._callers[sock.fileno()] = caller
-        self._poller.subscribe(sock.fileno(), self._read, POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR)
+        self._poller.subscribe(sock.fileno(), self._receive_proof, POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR)
 
-    def _read(self, fd: int, mask: int) -> None:
+    def _receive_proof(self, fd: int, mask: int) -> None:
+        """Read more of a caller's nonce and proof, and check them once they are complete."""
         if (caller := self._callers.get(fd)) is None:
             return
         try:
@@ -134,11 +135,11 @@ class LoopbackEntrance:
             data = b""
         caller.received += data
         if not data:
-            self._take(fd).close()
+            self._stop_waiting(fd).close()
         elif len(caller.received) == 2 * SIZE:
-            self._answer(self._take(fd), caller)
+            self._check_proof(self._stop_waiting(fd), caller)
 
-    def _answer(self, sock: socket.socket, caller: _Caller) -> None:
+    def _check_proof(self, sock: socket.socket, caller: _Caller) -> None:
         theirs, ours = _sides(self._key, caller.received[:SIZE], caller.nonce)
         if not hmac.compare_digest(caller.received[SIZE:], theirs.proof):
             self._warn(f"refused a process of this machine: it does not have the key in {self._file.name}")
@@ -148,7 +149,7 @@ class LoopbackEntrance:
             sock.sendall(ours.proof, NO_SIGPIPE)
         self._admit(sock, None)
 
-    def _take(self, fd: int) -> socket.socket:
+    def _stop_waiting(self, fd: int) -> socket.socket:
         """Stop waiting for a caller's proof, and return its socket."""
         self._poller.unsubscribe(fd)
         return self._callers.pop(fd).sock
@@ -158,7 +159,7 @@ class LoopbackEntrance:
         during a poll."""
         for fd, caller in list(self._callers.items()):
             if len(self._callers) > UNPROVEN_MAX or clock() >= caller.deadline:
-                self._take(fd).close()
+                self._stop_waiting(fd).close()
 
     def close(self) -> None:
         """Stop listening."""
@@ -166,4 +167,4 @@ class LoopbackEntrance:
             self._file.truncate(0)
         self.listener.close()
         for fd in list(self._callers):
-            self._take(fd).close()
+            self._stop_waiting(fd).close()

@@ -93,7 +93,7 @@ class OutgoingConnection(ProcessConnection):
         """Return how many bytes have reached the other machine, and about how many have yet to."""
         connection = self._connection
         buffered = unacknowledged_bytes(connection.sock)
-        return connection.taken - buffered, buffered + len(connection.on_wire) + connection.queued
+        return connection.sent_bytes - buffered, buffered + len(connection.unsent_chunk) + connection.queued
 
     def is_open(self) -> bool:
         """Whether the handshake is complete. Raises `SecurityError` if it has failed because of the credentials, and

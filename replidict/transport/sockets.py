@@ -41,8 +41,8 @@ def numeric(host: str, port: int) -> list[Target]:
 
 def resolve(host: str, port: int, flags: int = 0) -> list[Target]:
     """Look up the addresses of a host name. Blocks."""
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags | socket.AI_NUMERICSERV)
-    return list(dict.fromkeys((family, target) for family, _, _, _, target in found))
+    infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags | socket.AI_NUMERICSERV)
+    return list(dict.fromkeys((family, target) for family, _, _, _, target in infos))
 
 
 def look_up(host: str, port: int) -> list[Target]:
@@ -107,7 +107,7 @@ class SocketConnection:
         """The client's number, if the other side is a client."""
         self.parting = False
         """Set when the connection is kept open only until the other side has read the last message."""
-        self.taken = 0
+        self.sent_bytes = 0
         """How many bytes the operating system has accepted for sending."""
         self.connecting = called is not None
         self.deadline = deadline
@@ -124,7 +124,7 @@ class SocketConnection:
         self._frames: deque[bytes | memoryview] = deque()
         self.queued = 0
         """Bytes waiting to be sent."""
-        self.on_wire: bytes | memoryview = b""
+        self.unsent_chunk: bytes | memoryview = b""
         """The unsent remainder of the current chunk. It is already encrypted, and must be sent before anything else."""
 
     @property
@@ -135,7 +135,7 @@ class SocketConnection:
     @property
     def idle(self) -> bool:
         """Whether there is nothing left to send."""
-        return not self._frames and not self.on_wire
+        return not self._frames and not self.unsent_chunk
 
     def queue(self, framed: bytes | memoryview) -> None:
         """Queue one frame. `flush` sends it."""
@@ -147,32 +147,32 @@ class SocketConnection:
         Raises `OSError` if the connection is lost."""
         try:
             for _ in range(FLUSH_ROUNDS):
-                if not self.on_wire:
-                    self.on_wire = self._chunk() if self._frames else b""
+                if not self.unsent_chunk:
+                    self.unsent_chunk = self._take_chunk() if self._frames else b""
                     if self.session.tls is not None:
-                        self.on_wire = self.session.encrypt(self.on_wire)
-                    if not self.on_wire:
+                        self.unsent_chunk = self.session.encrypt(self.unsent_chunk)
+                    if not self.unsent_chunk:
                         break
-                sent = nonblocking.send(self.sock, self.on_wire)
-                self.taken += sent
-                self.on_wire = b"" if sent == len(self.on_wire) else memoryview(self.on_wire)[sent:]
+                sent = nonblocking.send(self.sock, self.unsent_chunk)
+                self.sent_bytes += sent
+                self.unsent_chunk = b"" if sent == len(self.unsent_chunk) else memoryview(self.unsent_chunk)[sent:]
         except BlockingIOError:
             pass
-        self.wants_write = bool(self._frames or self.on_wire)
+        self.wants_write = bool(self._frames or self.unsent_chunk)
 
-    def _chunk(self) -> bytes | memoryview:
+    def _take_chunk(self) -> bytes | memoryview:
         """Take the data for one write from the queue. Small frames are joined, and large ones are sliced."""
         parts = list[memoryview]()
-        room = CHUNK_BYTES
-        while self._frames and room:
-            first = memoryview(self._frames.popleft())
-            parts.append(first[:room])
-            if len(first) > room:
-                self._frames.appendleft(first[room:])
+        bytes_left = CHUNK_BYTES
+        while self._frames and bytes_left:
+            first_frame = memoryview(self._frames.popleft())
+            parts.append(first_frame[:bytes_left])
+            if len(first_frame) > bytes_left:
+                self._frames.appendleft(first_frame[bytes_left:])
             else:
                 self.queued -= FRAME_OVERHEAD
-            room -= len(parts[-1])
-        self.queued -= CHUNK_BYTES - room
+            bytes_left -= len(parts[-1])
+        self.queued -= CHUNK_BYTES - bytes_left
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
@@ -193,7 +193,7 @@ class Acceptor:
         self._clock = clock
         self._on_call = on_call
         self._log_throttle = log_throttle
-        self._again = inf
+        self._resume_at = inf
         self._sockets = {sock.fileno(): sock for sock in listening(address, listen)}
         if listen is None:
             _warn_if_only_here(address, [sock.getsockname()[0] for sock in self._sockets.values()])
@@ -201,13 +201,13 @@ class Acceptor:
 
     def tick(self, now: float) -> None:
         """Resume accepting connections `ACCEPT_PAUSE` seconds after running out of file descriptors."""
-        if now >= self._again:
-            self._again = inf
+        if now >= self._resume_at:
+            self._resume_at = inf
             self._watch()
 
     def close(self) -> None:
         """Stop listening."""
-        self._again = inf
+        self._resume_at = inf
         for fd, sock in self._sockets.items():
             self._poller.unsubscribe(fd)
             sock.close()
@@ -218,6 +218,7 @@ class Acceptor:
             self._poller.subscribe(fd, self._on_event, POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR)
 
     def _on_event(self, fd: int, mask: int) -> None:
+        """Accept a limited number of waiting connections, and pass each to `on_call`."""
         for _ in range(ACCEPTS_PER_POLL):
             listener = self._sockets.get(fd)
             if listener is None:
@@ -230,7 +231,7 @@ class Acceptor:
                     # it again.
                     for watched in self._sockets:
                         self._poller.unsubscribe(watched)
-                    self._again = self._clock() + ACCEPT_PAUSE
+                    self._resume_at = self._clock() + ACCEPT_PAUSE
                     self._log_throttle.log("accept", self._clock(), f"can't accept connections: {error.strerror}")
                 return
             try:
@@ -246,15 +247,15 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
     """Return non-blocking sockets that listen on all IP addresses of `listen`, or of `address` if `listen` is None.
     Raises `ReplidictError` if that is impossible."""
     host, port = split_address(listen or address, to_listen=True)
-    where = f"can't listen on {address}" if listen is None else f"can't listen on {listen}, which listen= names"
-    elsewhere = f"if others reach this node at {address} all the same, add listen='0.0.0.0:{port}' (--listen)"
+    problem = f"can't listen on {address}" if listen is None else f"can't listen on {listen}, which listen= names"
+    listen_advice = f"if others reach this node at {address} all the same, add listen='0.0.0.0:{port}' (--listen)"
     try:
         targets = look_up(usable_host(host), port)
     except ReplidictError as error:
-        advice = "give an IP address" if listen else elsewhere
-        raise ReplidictError(f"{where}: {error}: check the name, or {advice}") from error
+        advice = "give an IP address" if listen else listen_advice
+        raise ReplidictError(f"{problem}: {error}: check the name, or {advice}") from error
     sockets: list[socket.socket] = []
-    failed: OSError | None = None
+    last_error: OSError | None = None
     for family, target in targets:
         try:
             sockets.append(listener_at(family, target))
@@ -262,7 +263,7 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
             # The name may also resolve to addresses that this machine doesn't have, such as ::1 if IPv6 is off. Skip
             # those: one address that works is enough. After any other error, give up. For example, if an address is in
             # use, another node may be listening there.
-            failed = error
+            last_error = error
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 break
     else:
@@ -272,12 +273,13 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
         sock.close()
     advice_by_code = {
         errno.EADDRINUSE: "another process listens there, perhaps this very node: stop it, or choose another port",
-        errno.EADDRNOTAVAIL: "this machine has no such address: " + ("choose one that it has" if listen else elsewhere),
+        errno.EADDRNOTAVAIL: "this machine has no such address: "
+        + ("choose one that it has" if listen else listen_advice),
         errno.EACCES: "this user may not use that port: choose a port above 1023",
     }
-    code = 0 if failed is None else failed.errno or 0
+    code = 0 if last_error is None else last_error.errno or 0
     advice = advice_by_code.get(code, "choose another address")
-    raise ReplidictError(f"{where}: {reason(failed)}: {advice}") from failed
+    raise ReplidictError(f"{problem}: {reason(last_error)}: {advice}") from last_error
 
 
 def _warn_if_only_here(address: str, listening: list[str]) -> None:
@@ -338,12 +340,12 @@ def connected(sock: socket.socket) -> bool:
     if code:
         raise socket_error(code)
     try:
-        there = sock.getpeername()
+        peer_address = sock.getpeername()
     except OSError as error:
         if error.errno == errno.ENOTCONN:
             return False
         raise
-    if there == sock.getsockname():
+    if peer_address == sock.getsockname():
         # The socket is connected to itself (TCP's simultaneous open): nothing listens on the peer's port, and the
         # system happened to give this socket the same port. If the socket stayed open, the peer could not bind that
         # port.
@@ -399,11 +401,12 @@ class Traffic:
         self._handshake_timeout = handshake_timeout
         self._on_session_event = on_event
         self._on_data = on_data
-        self._ended = ended
+        self._on_ended = ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
         self.handshakes_left = HANDSHAKES_PER_TICK
-        """The owner resets this in each tick, and must tick soon once it is 0 (rule 4)."""
+        """The owner resets this in each tick, and must tick soon once it is 0, because no new caller is read until
+        then."""
         self._buffer = nonblocking.Buffer(READ_BYTES)
 
     def add(self, connection: SocketConnection) -> None:
@@ -429,11 +432,11 @@ class Traffic:
         except BlockingIOError:
             pass
         except OSError as error:
-            self._lose(connection, error)
+            self._fail_with(connection, error)
             return
-        connection.taken += sent
+        connection.sent_bytes += sent
         if sent < len(data):
-            connection.on_wire = memoryview(data)[sent:]
+            connection.unsent_chunk = memoryview(data)[sent:]
             self._flush(connection)
 
     def send_output(self, connection: SocketConnection) -> None:
@@ -451,7 +454,7 @@ class Traffic:
             connection.ended = code in ("ended", "closed")
             connection.error = WireError(code, text, by_peer)
             self.dead.append(connection)
-            self._ended(connection, code, text, by_peer)
+            self._on_ended(connection, code, text, by_peer)
             if connection.on_activity is not None:
                 connection.on_activity()
 
@@ -467,6 +470,7 @@ class Traffic:
             yield connection
 
     def _on_event(self, fd: int, mask: int) -> None:
+        """Handle a poll's event for one socket: finish connecting, or write and read."""
         connection = self.connections.get(fd)
         if connection is None or connection.dead:
             return
@@ -499,13 +503,13 @@ class Traffic:
 
     def _read(self, connection: SocketConnection) -> None:
         """Read once from a socket, pass on the complete messages, and send what the session has to answer."""
-        room = READ_BYTES_UNAUTHENTICATED if connection.on_message is None else READ_BYTES
+        max_bytes = READ_BYTES_UNAUTHENTICATED if connection.on_message is None else READ_BYTES
         try:
-            data = self._buffer.receive(connection.sock, room)
+            data = self._buffer.receive(connection.sock, max_bytes)
         except BlockingIOError:
             return
         except OSError as error:
-            self._lose(connection, error)
+            self._fail_with(connection, error)
             return
         if not data:
             self.fail(connection, "ended", "the other side closed it")
@@ -528,25 +532,25 @@ class Traffic:
             self.fail(connection, error.code, error.text, error.by_peer)
         else:
             if connection.session.output or connection.session.state is not SessionState.OPEN:
-                taken = connection.taken
+                sent_before = connection.sent_bytes
                 tls = connection.session.tls
                 self.send_output(connection)
                 is_accepting_tls = connection.called is None and tls is not None and not tls.up
-                if is_accepting_tls and connection.taken > taken:
+                if is_accepting_tls and connection.sent_bytes > sent_before:
                     self.handshakes_left -= 1
             if connection.node is None or connection.session.incomplete:
                 self._on_data(connection)
 
     def _flush(self, connection: SocketConnection) -> None:
-        waited = connection.wants_write
+        wanted_write = connection.wants_write
         try:
             connection.flush()
         except OSError as error:
-            self._lose(connection, error)
-        if connection.wants_write != waited and not connection.dead:
+            self._fail_with(connection, error)
+        if connection.wants_write != wanted_write and not connection.dead:
             self._subscribe(connection)
 
-    def _lose(self, connection: SocketConnection, error: OSError) -> None:
+    def _fail_with(self, connection: SocketConnection, error: OSError) -> None:
         ended = error.errno in (errno.ECONNRESET, errno.EPIPE)
         self.fail(connection, "ended" if ended else "lost", f"lost: {reason(error)}")
 

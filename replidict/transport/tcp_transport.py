@@ -156,20 +156,20 @@ def refusal(engine: MemberInterface, name: str, hello: Introduction, *, is_last_
     With the code "member", the two nodes exchange their lists of members before they part.
     """
     # These come first, because the engine records the release that it is asked about.
-    if (refused := engine.process_refusal(name, hello.process)) is not None:
-        return refused
-    if (outdated := engine.log_refusal(hello.process.node_id, hello.address, hello.last_index)) is not None:
-        return "duplicate", f"this node lacks writes that it has acknowledged: {outdated}"
-    if (too_old := engine.release_refusal(name, hello.release)) is not None:
-        return "version", too_old
+    if (process_refusal := engine.process_refusal(name, hello.process)) is not None:
+        return process_refusal
+    if (log_refusal := engine.log_refusal(hello.process.node_id, hello.address, hello.last_index)) is not None:
+        return "duplicate", f"this node lacks writes that it has acknowledged: {log_refusal}"
+    if (release_refusal := engine.release_refusal(name, hello.release)) is not None:
+        return "version", release_refusal
     node_id = hello.process.node_id
-    kept_apart = engine.history_refusal(name, node_id, hello.last_index, hello.lineage, is_last_check)
-    problem = engine.identity_refusal(name, node_id)
-    if problem is None:
-        return None if kept_apart is None else ("cluster", kept_apart)
+    history_refusal = engine.history_refusal(name, node_id, hello.last_index, hello.lineage, is_last_check)
+    identity_refusal = engine.identity_refusal(name, node_id)
+    if identity_refusal is None:
+        return None if history_refusal is None else ("cluster", history_refusal)
     if engine.has_missed_changes(hello.lineage):
         return "member", f"a new node is at {hello.address}, so this node first asks it how the members have changed"
-    return "identity", problem
+    return "identity", identity_refusal
 
 
 def is_another(engine: MemberInterface, called: str, hello: Introduction) -> bool:
@@ -215,22 +215,22 @@ class TcpTransport(Transport):
         self._peers: dict[str, Pair] = {}
         self._traffic = Traffic(
             poller, clock, handshake_timeout=timeouts.handshake, on_event=self._on_event, on_data=self._on_data,
-            ended=self._ended,
+            ended=self._on_ended,
         )  # fmt: skip
         self._connections = self._traffic.connections
         self._announced: dict[str, SocketConnection] = {}  # the connections that the engine knows of, by address
         self._log_throttle = LogThrottle(identity.address)
-        self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle, timeouts)
-        self._encoded: tuple[Message | None, bytes] = (None, b"")
+        self._dialing = Dialing(security.loopback_only, self._add_connection, self._log_throttle, timeouts)
+        self._last_encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
         self.clients = Clients(self._traffic.queue, self._send_and_close, self._traffic.fail, max_frame_bytes)
         self.token_gate = TokenGate(self._traffic, programs, timeouts.handshake / 2, max_frame_bytes, self._certificate)
         self._programs = programs
         self.due = -inf
-        self._wake = -inf
+        self._next_check_at = -inf
         self._destroyed = False
         self._has_left = False
-        self._cut = frozenset[str]()
+        self._partitioned = frozenset[str]()
         for node in other_nodes:
             if node.id != identity.address:
                 self.addNode(node)
@@ -277,9 +277,9 @@ class TcpTransport(Transport):
 
     def cut(self, addresses: Iterable[str]) -> None:
         """Simulate a network partition between this node and these members, for tests."""
-        self._cut = frozenset(addresses)
+        self._partitioned = frozenset(addresses)
         for peer in list(self._peers.values()):
-            if peer.node.id in self._cut:
+            if peer.node.id in self._partitioned:
                 self.close_peer(peer.node)
                 if peer.calling is not None:
                     self._traffic.fail(peer.calling, "dropped", "it is cut off")
@@ -292,9 +292,9 @@ class TcpTransport(Transport):
         connection = peer.live if peer is not None else None
         if connection is None or (connection.wants_write and connection.full):
             return False
-        if message is not self._encoded[0]:
-            self._encoded = message, frame(encode(message))
-        framed = self._encoded[1]
+        if message is not self._last_encoded[0]:  # the same message often goes to several peers
+            self._last_encoded = message, frame(encode(message))
+        framed = self._last_encoded[1]
         if len(framed) > FRAME_MAX + 4:
             logger.error("%s: a message of %d bytes is too large to send", self._me.address, len(framed))
             return False
@@ -304,7 +304,7 @@ class TcpTransport(Transport):
     def probe(self, node: Node) -> None:
         """Check whether a process still listens at the address of a node that closed its connection."""
         peer = self._peers.get(node.id)
-        if peer is not None and peer.live is None and node.id not in self._cut and not self._destroyed:
+        if peer is not None and peer.live is None and node.id not in self._partitioned and not self._destroyed:
             self._dialing.probe(peer)
             self.due = -inf
 
@@ -315,22 +315,22 @@ class TcpTransport(Transport):
 
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
-        self._encoded = (None, b"")
+        self._last_encoded = (None, b"")
         self._traffic.handshakes_left = HANDSHAKES_PER_TICK
         self._close_failed()
         for address in self._dialing.take_refused():
             self._engine.peer_refused(address)
-        paused = now - self._last_tick - PING_INTERVAL
+        blocked_for = now - self._last_tick - PING_INTERVAL
         self._last_tick = now
-        if paused > 0:
+        if blocked_for > 0:
             # This thread was blocked by a long write, or the process was paused. What the peers sent in the meantime
             # has not been read yet, so the pause does not count as silence.
             for connection in self._connections.values():
-                connection.heard_at = min(now, connection.heard_at + paused)
-                connection.deadline += paused
-        if now >= self._wake and not self._destroyed:
+                connection.heard_at = min(now, connection.heard_at + blocked_for)
+                connection.deadline += blocked_for
+        if now >= self._next_check_at and not self._destroyed:
             self._check_connections(now)
-        self.due = self._wake
+        self.due = self._next_check_at
         if self.token_gate.waiting:
             for connection in list(self.token_gate.waiting):
                 self.token_gate.check(connection, now)
@@ -340,7 +340,7 @@ class TcpTransport(Transport):
 
     def _check_connections(self, now: float) -> None:
         """Check tokens and timeouts, and connect to the peers that have no connection."""
-        self._wake = now + PING_INTERVAL
+        self._next_check_at = now + PING_INTERVAL
         if self._listener is not None:
             self._listener.tick(now)
         self.clients.check_tokens()
@@ -350,7 +350,7 @@ class TcpTransport(Transport):
             if peer.live is None and peer.calling is None:
                 peer.is_at(self._engine.address_of(peer.node.id))
             if peer.should_call(now) and not self._dialing.call(peer, now):
-                self._wake = min(self._wake, peer.due)
+                self._next_check_at = min(self._next_check_at, peer.due)
         self._log_throttle.tick(now)
         self._security.warn_of_end(self._me.address, now)
         self._close_failed()
@@ -366,7 +366,7 @@ class TcpTransport(Transport):
         return not self._connections
 
     def _tick_by(self, time: float) -> None:
-        self._wake = min(self._wake, time)
+        self._next_check_at = min(self._next_check_at, time)
         self.due = min(self.due, time)
 
     @override
@@ -384,7 +384,7 @@ class TcpTransport(Transport):
             self._traffic.fail(connection, "dropped", "this node is closing")
         self._close_failed()
         self.due = inf
-        self._wake = inf
+        self._next_check_at = inf
         self._dialing.close()
 
     # -- connections ------------------------------------------------------------------------------------------------
@@ -413,13 +413,13 @@ class TcpTransport(Transport):
         elif session.token_id is not None:
             if session.incomplete:
                 self.token_gate.check_room(connection, session.token_id)
-        elif session.names_token:
+        elif session.names_token:  # its `Hello` names a token, which has yet to be looked up
             if not connection.dead:
                 self.token_gate.check(connection, connection.heard_at)
                 self.due = min(self.due, connection.heard_at + CHECK_INTERVAL)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
-            self._expect(connection, session.peer)
-        elif not self._traffic.handshakes_left:
+            self._note_incoming(connection, session.peer)
+        elif not self._traffic.handshakes_left:  # the next tick allows more handshakes
             self.due = -inf
 
     def _open(self, connection: SocketConnection) -> None:
@@ -458,33 +458,34 @@ class TcpTransport(Transport):
     def _open_peer(self, connection: SocketConnection, hello: Hello, now: float) -> None:
         """Make this the connection to a member, in place of any other, and tell the engine."""
         peer = self._pair_of(hello)
-        if peer is None or peer.node.id in self._cut:
+        if peer is None or peer.node.id in self._partitioned:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
-        address = peer.node.id
-        # Ask again, because another process may have connected, or the roster grown, since this one was admitted.
-        if (refused := refusal(self._engine, address, hello, is_last_check=True)) is not None:
+        name = peer.node.id
+        # Ask again, because another process may have connected, or this node may have learned more about the members,
+        # since this one was admitted.
+        if (refused := refusal(self._engine, name, hello, is_last_check=True)) is not None:
             self._traffic.fail(connection, *refused)
             return
         if peer.live is not None:
-            self._traffic.fail(peer.live, "replaced", "the peer made a new one")
-        self._report_lost(address)
-        self._dialing.probes.pop(address, None)
+            self._traffic.fail(peer.live, "replaced", "the peer has opened a new connection")
+        self._report_lost(name)
+        self._dialing.probes.pop(name, None)
         if peer.calling is not None and peer.calling is not connection:
-            self._traffic.fail(peer.calling, "replaced", "the peer made one first")
+            self._traffic.fail(peer.calling, "replaced", "the peer has connected first")
         peer.opened(connection, hello.address, now)
         connection.node = peer.node
-        connection.on_message = partial(self._engine.on_message, address)
-        self._announced[address] = connection
+        connection.on_message = partial(self._engine.on_message, name)
+        self._announced[name] = connection
         self._dialing.connected(peer.address, now)
-        self._engine.identify(address, hello.process, peer.address)
+        self._engine.identify(name, hello.process, peer.address)
         self._onNodeConnected(peer.node)
 
     def _pair_of(self, hello: Hello) -> Pair | None:
         """Return the peer that has sent this `Hello`, or None if that node is not a member."""
         return self._peers.get(self._engine.name_of(hello.node_id, hello.address) or "")
 
-    def _expect(self, connection: SocketConnection, hello: Hello) -> None:
+    def _note_incoming(self, connection: SocketConnection, hello: Hello) -> None:
         """Record that this side has accepted a peer's incoming connection. The peer has yet to accept this side."""
         if (peer := self._pair_of(hello)) is not None:
             peer.coming = connection
@@ -492,7 +493,7 @@ class TcpTransport(Transport):
             # (see rule 2 in `dialing`). That is safe, because the other node does not use a connection before it has
             # received a ping on it, and none has been sent yet.
             if peer.calling is not None and peer.greater:
-                self._traffic.fail(peer.calling, "replaced", "the peer made one first")
+                self._traffic.fail(peer.calling, "replaced", "the peer has connected first")
 
     def _send_and_close(self, connection: SocketConnection, framed: bytes) -> None:
         """Send a last message, and close the connection once the other side has read it. If the connection were closed
@@ -523,7 +524,7 @@ class TcpTransport(Transport):
             if connection.ended and connection.session.peer is not None:
                 self._engine.peer_closed(address, connection.session.peer.may_hold_lease)
 
-    def _ended(self, connection: SocketConnection, code: str, text: str, by_peer: bool) -> None:
+    def _on_ended(self, connection: SocketConnection, code: str, text: str, by_peer: bool) -> None:
         """Handle a failed connection: log the reason, and schedule the next attempt to connect."""
         self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
@@ -539,18 +540,18 @@ class TcpTransport(Transport):
             return
         now = self._clock()
         if peer.live is connection:
-            brief = peer.lost(now, text)
+            was_brief = peer.lost(now, text)
             if code in ("protocol", "tls"):
                 self._log_throttle.log(peer.address, now, f"dropped {peer.address}: {text}")
             else:
-                level = logging.INFO if code == "dropped" or (code == "closed" and brief) else logging.WARNING
+                level = logging.INFO if code == "dropped" or (code == "closed" and was_brief) else logging.WARNING
                 self._dialing.log(peer, now, level, text)
-            self._wake = min(self._wake, peer.due)
+            self._next_check_at = min(self._next_check_at, peer.due)
         if peer.calling is connection:
             peer.calling = None
             if code != "replaced":
                 self._dialing.failed(peer, now, code, f"it refuses this node: {text}" if by_peer else text)
-                self._wake = min(self._wake, peer.due)
+                self._next_check_at = min(self._next_check_at, peer.due)
 
     def _log_refusal(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
@@ -563,9 +564,9 @@ class TcpTransport(Transport):
             who += f" (as {session.peer.address or 'a client'})"
         # An unauthenticated node can claim any number of addresses, so limit the log lines by host. Without a secret or
         # TLS, no node is authenticated.
-        proven = session.proven and self._security.mode != "plain"
-        key = who if proven else connection.remote
-        self._log_throttle.log(key, self._clock(), f"refused a connection from {who}: {text}")
+        is_authenticated = session.proven and self._security.mode != "plain"
+        throttle_key = who if is_authenticated else connection.remote
+        self._log_throttle.log(throttle_key, self._clock(), f"refused a connection from {who}: {text}")
 
     def _close_failed(self) -> None:
         """Close failed connections, and tell the engine about them."""
@@ -577,9 +578,9 @@ class TcpTransport(Transport):
         """Close one connection if it has timed out, or send a ping if one is due."""
         if connection.dead:
             return
-        awaited = connection.node is not None
+        needs_pings = connection.node is not None
         if connection.client is not None:
-            awaited = self.clients.needs_pings(connection.client)
+            needs_pings = self.clients.needs_pings(connection.client)
             due, code, why = self.clients.deadline(connection.client, now)
         elif connection.node is not None:
             due = connection.heard_at + self._timeouts.silence
@@ -596,15 +597,15 @@ class TcpTransport(Transport):
         if now >= due:
             self._traffic.fail(connection, code, why)
             return
-        if awaited and not connection.wants_write:  # otherwise the queued data shows that this node is alive
+        if needs_pings and not connection.wants_write:  # otherwise the queued data shows that this node is alive
             if now >= connection.sent_at + PING_INTERVAL:
                 self._traffic.queue(connection, frame(PING))
             due = min(due, connection.sent_at + PING_INTERVAL)
-        self._wake = min(self._wake, due)
+        self._next_check_at = min(self._next_check_at, due)
 
     # -- accepting --------------------------------------------------------------------------------------------------
 
-    def _add(self, sock: socket.socket, remote: str, peer: Pair | None, deadline: float) -> SocketConnection:
+    def _add_connection(self, sock: socket.socket, remote: str, peer: Pair | None, deadline: float) -> SocketConnection:
         """Begin the handshake on a socket. `peer` is the member that this side has called, if any."""
         called = None if peer is None else peer.address
         session = WireSession(
@@ -623,10 +624,10 @@ class TcpTransport(Transport):
         self._tick_by(deadline)
         return connection
 
-    def _admit(self, called: Pair | None, hello: Hello) -> tuple[str, str] | None:
+    def _admit(self, called_peer: Pair | None, hello: Hello) -> tuple[str, str] | None:
         """Return why an authenticated node is refused, as (code, text), or None if it is accepted."""
         address = hello.address
-        peer = called or self._pair_of(hello)
+        peer = called_peer or self._pair_of(hello)
         if self._has_left:
             return "left", f"{self._me.address} has left the cluster: see its log for the reason"
         if peer is None:
@@ -636,12 +637,12 @@ class TcpTransport(Transport):
             return "crossed", f"{self._me.address} and {address} called each other, and one call is enough"
         if peer.live is None:
             self._report_lost(peer.node.id)  # the old connection may have failed in this very poll
-        return refusal(self._engine, peer.node.id, hello, is_last_check=called is not None)
+        return refusal(self._engine, peer.node.id, hello, is_last_check=called_peer is not None)
 
     def accept(self, sock: socket.socket, remote: str) -> None:
         """Take over an incoming connection."""
         self._make_room()
-        self._add(sock, remote, None, self._clock() + self._timeouts.handshake)
+        self._add_connection(sock, remote, None, self._clock() + self._timeouts.handshake)
 
     def _make_room(self) -> None:
         """If the limit on unauthenticated connections is reached, close one of them to make room."""

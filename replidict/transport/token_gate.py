@@ -79,7 +79,7 @@ class TokenGate:
         self._timeout = timeout
         self._room = INCOMPLETE_BYTES + max_frame_bytes
         self._certificate = certificate
-        self._making: CallInThread[Certificate] | None = None
+        self._certificate_call: CallInThread[Certificate] | None = None
         self.waiting: dict[SocketConnection, float] = {}
         """The handshakes that wait, each with the time at which its `Hello` arrived."""
         self._processes: dict[str, set[SocketConnection]] = {}  # by token id
@@ -88,17 +88,17 @@ class TokenGate:
     def check(self, connection: SocketConnection, now: float) -> None:
         """Answer or refuse the `Hello` of a token's holder, or add its connection to `waiting`."""
         session = connection.session
-        since = self.waiting.pop(connection, now)
+        hello_at = self.waiting.pop(connection, now)
         assert session.peer is not None
         token_id = session.peer.token_id
         if (verifier := self._listener.verifier_of(token_id)) is None:
-            if self._listener.fresh_as_of() >= since:
+            if self._listener.fresh_as_of() >= hello_at:  # this node is not merely lagging behind
                 self._end(connection, session.token_refusal(UNKNOWN, self._listener.cluster_identity()))
                 return
             why = "this node doesn't know the token, but it is behind its cluster or has no leader: try again"
         elif session.keeps_copy and not self._shares.is_within_share(token_id, self._listener.most_processes()):
-            held = len(self._processes.get(token_id, ()))
-            why = f"this node has no room for more than {held} processes with this token: close some, or add a member"
+            count = len(self._processes.get(token_id, ()))
+            why = f"this node has no room for more than {count} processes with this token: close some, or add a member"
             self._refuse(connection, "share", why)
             return
         else:
@@ -112,18 +112,18 @@ class TokenGate:
                 self._traffic.send_output(connection)
                 return
             why = "this node is still making its certificate: try again"
-        if now >= since + self._timeout:
+        if now >= hello_at + self._timeout:
             self._refuse(connection, "behind", why)
         else:
-            self.waiting[connection] = since
+            self.waiting[connection] = hello_at
 
     def _new_certificate(self) -> Certificate | None:
         """Return the certificate, or None while another thread is still making it."""
-        making = self._making or CallInThread(make_certificate, "replidict-certificate")
-        self._making = making
-        if making.done():
-            self._making = None
-            self._certificate = making.result()
+        call = self._certificate_call or CallInThread(make_certificate, "replidict-certificate")
+        self._certificate_call = call
+        if call.done():
+            self._certificate_call = None
+            self._certificate = call.result()
         return self._certificate
 
     def _refuse(self, connection: SocketConnection, code: str, text: str) -> None:

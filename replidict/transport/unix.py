@@ -54,7 +54,7 @@ BACKLOG = 128
 
 
 @contextmanager
-def _short(directory: Path, name: str) -> Iterator[str]:
+def _short_path(directory: Path, name: str) -> Iterator[str]:
     """Yield a path to the file `name` in `directory` that is short enough for a socket. Raises `OSError` if there is
     none."""
     path = str(directory / name)
@@ -89,15 +89,15 @@ def _linked(directory: Path) -> Iterator[Path]:
 def listen(directory: Path) -> socket.socket:
     """Create a non-blocking socket that listens in this directory, and return it. The caller must have locked the
     directory. Raises `OSError` if the socket can't be created."""
-    made = f"{NAME}.new"
-    (directory / made).unlink(missing_ok=True)
+    temporary_name = f"{NAME}.new"
+    (directory / temporary_name).unlink(missing_ok=True)
     with closed_on_error(_socket()) as sock:
-        with _short(directory, made) as path:
+        with _short_path(directory, temporary_name) as path:
             sock.bind(path)
-        os.chmod(directory / made, 0o600)
+        os.chmod(directory / temporary_name, 0o600)
         sock.setblocking(False)
         sock.listen(BACKLOG)
-        os.rename(directory / made, directory / NAME)  # atomically replaces the socket of a killed process
+        os.rename(directory / temporary_name, directory / NAME)  # atomically replaces the socket of a killed process
     return sock
 
 
@@ -113,7 +113,7 @@ class UnixEntrance:
         self._warn = warn
         self._path = directory / NAME
         with closed_on_error(listen(directory)) as self.listener:
-            self._named = self._path.stat()
+            self._socket_stat = self._path.stat()
 
     def check(self, sock: socket.socket) -> None:
         """Admit a new caller if it runs as the same user, and otherwise refuse it. Raises `OSError` if the connection
@@ -129,7 +129,7 @@ class UnixEntrance:
         """Stop listening."""
         self.listener.close()
         with suppress(OSError):  # the next node replaces the socket
-            if os.path.samestat(self._path.stat(), self._named):  # otherwise, the socket belongs to a newer node
+            if os.path.samestat(self._path.stat(), self._socket_stat):  # otherwise, the socket belongs to a newer node
                 self._path.unlink()
 
 
@@ -140,7 +140,7 @@ def call(directory: Path) -> socket.socket:
         return loopback.call(directory)
     with closed_on_error(_socket()) as sock:
         sock.setblocking(False)
-        with _short(directory, NAME) as path:
+        with _short_path(directory, NAME) as path:
             sock.connect(path)
         uid, _ = peer_of(sock)
         if uid != user_id():
@@ -230,11 +230,11 @@ class UnixConnection:
         """The number of bytes that are waiting to be sent."""
         self.dead = False
         self.why = "the other end has closed it"
-        self._writes = False
+        self._awaits_writable = False
         self._watch()
 
     def _watch(self) -> None:
-        mask = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR | (POLL_EVENT_TYPE.WRITE if self._writes else 0)
+        mask = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR | (POLL_EVENT_TYPE.WRITE if self._awaits_writable else 0)
         self._poller.subscribe(self._fd, self._on_event, mask)
 
     def _on_event(self, fd: int, mask: int) -> None:
@@ -248,6 +248,7 @@ class UnixConnection:
             self._on_activity()
 
     def _read(self) -> None:
+        """Read once from the socket, and pass on the complete frames."""
         try:
             data = self._buffer.receive(self.sock, READ_BYTES)
             if not data:
@@ -266,7 +267,7 @@ class UnixConnection:
         """Send a frame now, or queue it until the operating system accepts it."""
         self._frames.append(frame(body))
         self.queued += len(body) + 4
-        if not self._writes:
+        if not self._awaits_writable:
             self.flush()
 
     @property
@@ -278,19 +279,19 @@ class UnixConnection:
         """Send as much of the queue as the operating system accepts now."""
         try:
             while self._frames and not self.dead:
-                first = self._frames[0]
-                sent = nonblocking.send(self.sock, first)
+                first_frame = self._frames[0]
+                sent = nonblocking.send(self.sock, first_frame)
                 self.queued -= sent
-                if sent == len(first):
+                if sent == len(first_frame):
                     self._frames.popleft()
                 else:
-                    self._frames[0] = memoryview(first)[sent:]
+                    self._frames[0] = memoryview(first_frame)[sent:]
         except (BlockingIOError, BrokenPipeError, ConnectionResetError):
             pass  # if the other end has closed the connection, `_read` notices that after reading its last frames
         except OSError as error:
             self.end(str(error))
-        if self._writes != bool(self._frames) and not self.dead:
-            self._writes = not self._writes
+        if self._awaits_writable != bool(self._frames) and not self.dead:
+            self._awaits_writable = not self._awaits_writable
             self._watch()
 
     def end(self, why: str) -> None:

@@ -180,7 +180,7 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
         nonlocal pauses
         pauses += 1
         arrived.set()
-        wait_until(lambda: runner_of(d).backups._ended is not None, "the dict is closed")
+        wait_until(lambda: runner_of(d).backups._stop_error is not None, "the dict is closed")
         if during == "the copy":
             deadline = time.monotonic() + 0.2
             while time.monotonic() < deadline:
@@ -428,13 +428,13 @@ def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> Non
 def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No snapshot is taken while nothing has changed, neither of a new node nor after a restart."""
     due_checks = []
-    due = backups.Automatic._due
+    due = backups.Automatic._is_regular_due
 
     def counting(self: backups.Automatic) -> bool:
         due_checks.append(due(self))
         return due_checks[-1]
 
-    monkeypatch.setattr(backups.Automatic, "_due", counting)
+    monkeypatch.setattr(backups.Automatic, "_is_regular_due", counting)
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         wait_until(lambda: len(due_checks) > 5, "it looks")
         assert not any(due_checks) and not snapshots_in(tmp_path / "d")
@@ -457,12 +457,14 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["k"] = 2
         (path,) = snapshots_in(tmp_path / "d")
-        assert not runner_of(d).parts.automatic._due()
+        assert not runner_of(d).parts.automatic._is_regular_due()
         written = path.stat().st_mtime
         os.utime(path, (written - 1801, written - 1801))
-        assert runner_of(d).parts.automatic._due()
+        assert runner_of(d).parts.automatic._is_regular_due()
         os.utime(path, (written + 10_000, written + 10_000))
-        assert runner_of(d).parts.automatic._due(), "a clock that was set back is no reason to take none for hours"
+        assert runner_of(d).parts.automatic._is_regular_due(), (
+            "a clock that was set back is no reason to take none for hours"
+        )
 
 
 @pytest.mark.usefixtures("often")
@@ -498,7 +500,7 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 
             def tried_again() -> bool:
                 d["k"] = len(tried)
-                tried.add(runner_of(d).parts.automatic._not_before)
+                tried.add(runner_of(d).parts.automatic._regular_allowed_at)
                 return len(tried) > 4
 
             wait_until(tried_again, "it has tried a few times")

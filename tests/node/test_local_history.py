@@ -212,7 +212,7 @@ def test_it_gives_way_on_a_full_disk(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(local_history, "MARGIN", 12 << 20)
     monkeypatch.setattr(local_history, "LIMIT", 8 << 20)
     monkeypatch.setattr("replidict.node.backups.POLL_INTERVAL", 0.05)
-    monkeypatch.setattr("replidict.node.backups.Automatic._due", lambda self: False)
+    monkeypatch.setattr("replidict.node.backups.Automatic._is_regular_due", lambda self: False)
     path = tmp_path / "small" / "d"
     with small_disk(tmp_path / "small", "96m"), ReplicatedDict(path, options=QUICK) as d:
         (tmp_path / "small" / "filler").write_bytes(bytes(48 << 20))
@@ -262,7 +262,7 @@ def test_extra_snapshots_push_out_no_regular_one(tmp_path):
             automatic._take(extra=True)
         assert len(list(tmp_path.glob("snapshots/*-extra.db"))) == 2 and regular.exists()
         os.utime(regular, (0, 0))
-        assert automatic._due()
+        assert automatic._is_regular_due()
     ReplicatedDict(tmp_path, options=Options(snapshot_retain=0)).close()
     assert list(tmp_path.glob("snapshots/*.db")) == [regular]
 
@@ -276,7 +276,7 @@ def test_extra_snapshots_give_way_to_a_regular_one(tmp_path, monkeypatch):
         automatic._take(extra=True)
         monkeypatch.setattr("replidict.node.backups.ROOM", 1 << 60)
         automatic._take()
-        assert not list(tmp_path.glob("snapshots/*.db")) and automatic._not_before < 0
+        assert not list(tmp_path.glob("snapshots/*.db")) and automatic._regular_allowed_at < 0
 
 
 @pytest.mark.parametrize("then", ["many writes", "hours pass", "damage", "full disk"])
@@ -295,7 +295,7 @@ def test_a_short_history_stands_in_for_the_snapshot_of_a_large_dict(tmp_path, mo
         d["n"] = 31
         automatic._take_or_put_off()
         assert automatic.files == [first]
-        wait_until(lambda: history._written > first.index, "a segment has the latest write")
+        wait_until(lambda: history._written_index > first.index, "a segment has the latest write")
         shutil.copytree(path, tmp_path / "left", ignore=shutil.ignore_patterns(f"{FILE_NAME}*"))
         (tmp_path / "left" / FILE_NAME).write_bytes(b"destroyed" * 1000)
         assert Archive(tmp_path / "left").at(d.revision)["n"] == 31

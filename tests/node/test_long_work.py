@@ -75,7 +75,7 @@ def test_a_backup_writes_buffered_values_in_pieces(d, monkeypatch, tmp_path, cou
     holds if many small counters make the average row look small."""
     node = copy_of(d)
     node.store.table.most_bytes = 16 * 2**20  # more than one step may write
-    node._limit_keeper._table_bytes = node.store.table.most_bytes
+    node._limit_keeper._normal_table_bytes = node.store.table.most_bytes
     for batch in range(40):
         d.update({(batch, number): bytes(10_000) for number in range(20)})
         d.update(dict.fromkeys(range(counters), batch))

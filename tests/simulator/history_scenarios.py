@@ -64,7 +64,7 @@ def the_history_has_only_what_was_committed(cluster: Cluster) -> None:
     cluster.network.block(links)
     put(first, 100)
     cluster.loop.run_until(cluster.loop.now + 3)
-    if not first.parts.history._written:
+    if not first.parts.history._written_index:
         raise Violation("scenario", "the leader has written no segment")
     _write(cluster, others[0], range(5, 10))
     cluster.network.unblock(links)

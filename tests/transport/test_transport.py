@@ -416,8 +416,8 @@ def test_simultaneous_calls_settle(net: Net) -> None:
         net.round()
         for release in releases:
             release()
-        one.wire._wake = 0.0
-        two.wire._wake = 0.0
+        one.wire._next_check_at = 0.0
+        two.wire._next_check_at = 0.0
         for _ in range(60):
             one_event(rng.choice((one, two)), rng)
             net.now += 0.001
@@ -541,9 +541,9 @@ def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -
     for second in range(100):
         throttle.log("h1", float(second), "bad")
         throttle.tick(float(second))
-    assert warnings(caplog) == ["me: bad", "me: 59 more like that about h1 within a minute", "me: bad"]
+    assert warnings(caplog) == ["me: bad", "me: 59 more like that about h1 within a minute were not logged", "me: bad"]
     throttle.tick(1000.0)
-    assert warnings(caplog)[3:] == ["me: 39 more like that about h1 within a minute"]
+    assert warnings(caplog)[3:] == ["me: 39 more like that about h1 within a minute were not logged"]
     caplog.clear()
     for host in range(logging_thread.KEYS_MAX * 2):
         throttle.log(f"h{host}", 2000.0, "bad")

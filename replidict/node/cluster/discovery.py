@@ -79,22 +79,23 @@ class Discovery(HelperThread):
         self._security = security
         self._voter = voter
         self._voter_count = voter_count
-        self._objection: Callable[[], str | None] = (lambda: None) if guard is None else guard.waiting_for
+        self._why_not_create: Callable[[], str | None] = (lambda: None) if guard is None else guard.waiting_for
         self._address = node.engine.address
         self._timeout = Timeouts.of(node.engine.state.options).handshake
         self._lookups = Lookups(partial(resolve, source, self._address))
         self._log_throttle = LogThrottle(self._address)
-        self._logged = (0, "")
+        self._last_line = (0, "")
         self._logged_at = 0.0
         self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
 
     def _repeat(self) -> None:
+        """Try to become a member, and from then on look for other clusters, with growing pauses between the rounds."""
         began = clock()
         pause, longest = BACKOFF
         while self._node.read_only is None:
             try:
                 if (newcomer := self._node.newcomer) is None:
-                    self._look_around()
+                    self._survey_addresses()
                     pause = min(1.5 * pause, MEMBER_INTERVAL)  # after a restart, other members may have moved, too
                 else:
                     self._try_to_enter(newcomer)
@@ -135,16 +136,16 @@ class Discovery(HelperThread):
     def _try_to_enter(self, newcomer: Newcomer) -> None:
         """Make one attempt to create or join a cluster. The `Newcomer` runs in the node's thread, and yields the
         network calls that this thread makes for it."""
-        steps = newcomer.round(*self._lookups.result(self._check_running), self._objection)
+        steps = newcomer.round(*self._lookups.result(self._check_running), self._why_not_create)
         result: object = None
 
-        def advance(result: object) -> Ask | Join | None:
+        def next_step(result: object) -> Ask | Join | None:
             with suppress(StopIteration):
                 return steps.send(result)
             return None
 
         try:
-            while (step := self._node.call_and_wait(partial(advance, result))) is not None:
+            while (step := self._node.call_and_wait(partial(next_step, result))) is not None:
                 if isinstance(step, Ask):
                     result = self._ask_all(step.addresses, partial(self._report_of, step.founding))
                 else:
@@ -165,75 +166,82 @@ class Discovery(HelperThread):
         joiner = Joiner(self._address, step.address, self._voter, self._security, self._timeout, self._voter_count)
         return joiner.ask(client, self._node.store.member.identity.node_id, self._timeout)
 
-    def _log_wait(self, newcomer: Newcomer, seconds: float) -> None:
+    def _log_wait(self, newcomer: Newcomer, seconds_waited: float) -> None:
         """Log what the node is waiting for. A short wait is normal, because the nodes don't start at the same time."""
         if self._node.newcomer is None:
             return
-        level = logging.INFO if seconds < MISSED_AFTER else logging.WARNING
+        level = logging.INFO if seconds_waited < MISSED_AFTER else logging.WARNING
         if newcomer.in_conflict:
             level = logging.ERROR
-        line = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}")
+        text = f"is not a member yet, and is waiting for {newcomer.waiting_for}"
+        line = (level, text)
         now = clock()
-        if line != self._logged or now >= self._logged_at + REPEAT_AFTER:
-            self._logged = line
+        if line != self._last_line or now >= self._logged_at + REPEAT_AFTER:
+            self._last_line = line
             self._logged_at = now
-            self._log_throttle.log("its wait", now, line[1], level, LINES)
+            self._log_throttle.log("its wait", now, text, level, LINES)
 
     # -- as a member --------------------------------------------------------------------------------------------------
 
-    def _look_around(self) -> None:
+    def _survey_addresses(self) -> None:
         """Ask the addresses to which this member has no connection, and log an error if they have another cluster."""
         addresses, problem = self._lookups.result(self._check_running)
         if problem:
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
         connected = self._node.status().connected
-        own = self._node.store.member.identity.cluster_id
-        answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
-        found = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
-        self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
-        if others := {address: each.id for address, each in found.items() if each.stays}:
-            self._log_throttle.log("clusters", clock(), two_clusters({self._address: own, **others}), logging.ERROR)
-        if others or self._node.other_cluster:
-            self._node.call(partial(_note_other_cluster, self._node, others, addresses))
+        own_id = self._node.store.member.identity.cluster_id
+        answers = self._ask_all([each for each in addresses if each not in connected], self._identify_cluster)
+        other_clusters = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
+        self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in other_clusters.values()}
+        if conflicts := {address: each.id for address, each in other_clusters.items() if each.stays}:
+            self._log_throttle.log(
+                "clusters", clock(), two_clusters({self._address: own_id, **conflicts}), logging.ERROR
+            )
+        if conflicts or self._node.other_cluster:
+            self._node.call(partial(_note_other_cluster, self._node, conflicts, addresses))
 
-    def _greet(self, client: Client) -> _OtherCluster | None:
+    def _identify_cluster(self, client: Client) -> _OtherCluster | None:
         """Find out which cluster a node belongs to. Returns that cluster if it is not this node's.
 
         A node of another cluster is told of this one. A node of this cluster is asked for its address and the current
         members, because all the members that this node knows may have moved or been replaced.
         """
         engine = self._node.engine
-        own = self._node.store.member.identity.cluster_id
+        own_id = self._node.store.member.identity.cluster_id
         if client.node_id == self._node.store.member.identity.node_id and client.node_address != self._address:
-            # Peers refuse a copy. But a lone member has no peers, and a whole cluster may have been copied.
-            return _OtherCluster(f"{own} (on a copy of this node's directory)", self._stays(client))
-        other = None
+            # The other node runs on a copy of this node's directory. Its peers would refuse it, but it may have none,
+            # or they may be copies as well.
+            return _OtherCluster(f"{own_id} (on a copy of this node's directory)", self._will_both_keep_running(client))
+        other_cluster = None
         if _is_other(client.cluster_id, self._node):
             self._fetch_notices(client)
-            other = _OtherCluster(client.cluster_id, self._stays(client))
-        seeks_own_leader = client.cluster_id == own and engine.state.leader is None
-        if seeks_own_leader or (other is not None and other.stays):
-            answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
-            if answer.members is not None and answer.report.cluster_id == own:
+            other_cluster = _OtherCluster(client.cluster_id, self._will_both_keep_running(client))
+        seeks_own_leader = client.cluster_id == own_id and engine.state.leader is None
+        if seeks_own_leader or (other_cluster is not None and other_cluster.stays):
+            answer = client.request(DiscoverRequest, cluster_id=own_id, address=self._address)
+            if answer.members is not None and answer.report.cluster_id == own_id:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
-        if client.cluster_id == own:
+        if client.cluster_id == own_id:
             self._node.call_and_wait(partial(engine.addresses.found, client.node_id, client.node_address))
-        return other
+        return other_cluster
 
     def _fetch_notices(self, client: Client) -> None:
-        """Ask a node of another cluster whether it was recovered from this one. If so, go on asking until this node
-        stops or has a leader, because each notice keeps it out of elections only for a while."""
-        own = self._node.store.member.identity.cluster_id
+        """Ask a node of another cluster whether `replidict recover` has created that cluster from this one.
+
+        If so, it answers with a notice that tells this node to stop. Each notice keeps this node out of elections only
+        for a while, so go on asking until this node stops or has a leader.
+        """
+        own_cluster_id = self._node.store.member.identity.cluster_id
         with suppress(ReplidictError):  # this node has stopped, or doesn't trust the founder
             while self._node.engine.state.leader is None:
                 notices = client.request(DiscoverRequest, address=self._address).notices
-                if (notice := next((each for each in notices if each.cluster_id == own), None)) is None:
+                if (notice := next((each for each in notices if each.cluster_id == own_cluster_id), None)) is None:
                     return
                 take_notice(self._node, notice)
                 if self._stopping.wait(REQUEST_INTERVAL):
                     return
 
-    def _stays(self, client: Client) -> bool:
+    def _will_both_keep_running(self, client: Client) -> bool:
         """Whether this cluster and the client's will both keep running. If one of them has no leader, it may be the old
         cluster of a recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
         state = self._node.engine.state
@@ -259,9 +267,11 @@ def _note_other_cluster(node: RaftNode, found: Iterable[str], asked: Iterable[st
     """Update `Status.other_cluster`: add the addresses in `found`, and drop the others that were `asked`. Only the
     node's thread may call this."""
     now = node.clock()
-    settled = set(asked)
-    kept = {address: until for address, until in node.other_cluster.items() if now < until and address not in settled}
-    node.other_cluster = kept | dict.fromkeys(found, now + REPORTED_FOR)
+    rechecked = set(asked)
+    remaining = {
+        address: until for address, until in node.other_cluster.items() if now < until and address not in rechecked
+    }
+    node.other_cluster = remaining | dict.fromkeys(found, now + REPORTED_FOR)
 
 
 def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
@@ -270,11 +280,11 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
         if node.read_only is not None:  # a promise would not survive a restart
             raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
-    me = node.store.member.identity
-    if request.cluster_id not in ("", me.cluster_id):  # a node sends its cluster's id only if that keeps running
-        clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
+    identity = node.store.member.identity
+    if request.cluster_id not in ("", identity.cluster_id):  # a node sends its cluster's id only if that keeps running
+        clusters = {printable(request.address): printable(request.cluster_id), identity.address: identity.cluster_id}
         node.engine.state.log_throttle.log("clusters", node.clock(), two_clusters(clusters), logging.ERROR)
         _note_other_cluster(node, [printable(request.address)])
-    report = NodeReport(me.node_id, me.address, me.cluster_id)
+    report = NodeReport(identity.node_id, identity.address, identity.cluster_id)
     notices = [notice_of(node, old) for old in old_clusters(node.store.member.recovered).values()]
     return DiscoverAnswer(request.id, report, node.engine.members_are(), notices)

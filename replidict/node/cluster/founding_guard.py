@@ -27,10 +27,10 @@ class FoundingGuard:
         self._advice = advice
         self._archive = archive
         self._listing: CallInThread[str | None] | None = None
-        self._began = -inf
+        self._listing_began = -inf
         self._timeout = LISTING_TIMEOUT
         self._objection = self._unreadable("it has not answered yet")
-        self._until = -inf
+        self._valid_until = -inf
 
     def _unreadable(self, why: object) -> str | None:
         return (
@@ -38,19 +38,19 @@ class FoundingGuard:
             "lost cluster, get that back with `replidict restore`"
         )
 
-    def _read(self) -> str | None:
+    def _find_objection(self) -> str | None:
         try:
             has_data = bool(parts_of(self._archive))
         except OSError as error:
             return self._unreadable(error)
         return f"the archive {self._archive} has data. {self._advice}" if has_data else None
 
-    def _begin(self) -> CallInThread[str | None]:
-        return CallInThread(self._read, f"{OWN_THREADS}look at the archive")
+    def _begin_listing(self) -> CallInThread[str | None]:
+        return CallInThread(self._find_objection, f"{OWN_THREADS}look at the archive")
 
     def check(self, path: object, seconds: float) -> None:
         """Raise `StorageError` unless the archive turns out to be empty within `seconds`."""
-        listing = self._begin()
+        listing = self._begin_listing()
         deadline = clock() + seconds
         while not listing.wait(POLL_INTERVAL) and clock() < deadline:
             give_up_if_cancelled()
@@ -62,7 +62,8 @@ class FoundingGuard:
     def waiting_for(self) -> str | None:
         """Return why the node may not create a cluster, worded for `Status.waiting_for`. Returns None if the archive
         was empty a moment ago. This never blocks."""
-        if self._listing is not None and clock() >= self._began + self._timeout:  # it hangs, or its answer is old
+        is_overdue = clock() >= self._listing_began + self._timeout
+        if self._listing is not None and is_overdue:  # it hangs, or its answer is old
             if not self._listing.done():
                 self._timeout *= 2
             self._listing = None
@@ -70,9 +71,11 @@ class FoundingGuard:
             listing = self._listing
             self._listing = None
             self._objection = listing.result()
-            self._until = clock() + FRESH_FOR
-        if self._listing is None and clock() >= self._until:
+            self._valid_until = clock() + FRESH_FOR
+        if self._listing is None and clock() >= self._valid_until:
             self._objection = self._objection or self._unreadable("it has not answered yet")
-            self._listing = self._begin()
-            self._began = clock()
-        return self._objection and f"a cluster to join. It won't create one, because {self._objection}"
+            self._listing = self._begin_listing()
+            self._listing_began = clock()
+        if self._objection is None:
+            return None
+        return f"a cluster to join. It won't create one, because {self._objection}"

@@ -66,27 +66,27 @@ class Joiner:
         member = self.member
         seconds = self.seconds
         deadline = clock() + seconds
-        unknown = False
+        may_be_admitted = False
         while True:
             give_up_if_cancelled()
-            left = max(deadline - clock(), 0.0)
-            elapsed = seconds - left
-            timeout = min(left, max(CALL_SECONDS, elapsed))
+            seconds_left = max(deadline - clock(), 0.0)
+            elapsed = seconds - seconds_left
+            timeout = min(seconds_left, max(CALL_SECONDS, elapsed))
             try:
                 with Client(member, security=self.security, timeout=timeout) as client:
                     return ask(client, max(deadline - clock(), 0.0))
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
-                unknown = unknown or isinstance(error, OutcomeUnknown)
-                why: ReplidictError = error
+                may_be_admitted = may_be_admitted or isinstance(error, OutcomeUnknown)
+                failure: ReplidictError = error
             except ReplidictError as error:
-                kind = SecurityError if isinstance(error, SecurityError) else ReplidictError
-                raise kind(f"{address} can't join the cluster of {member}: {error}") from error
+                error_class = SecurityError if isinstance(error, SecurityError) else ReplidictError
+                raise error_class(f"{address} can't join the cluster of {member}: {error}") from error
             if clock() + RETRY_PAUSE >= deadline:
-                timed_out = OutcomeUnknown if unknown else NotCommitted
-                raise timed_out(
-                    f"{address} could not join the cluster of {member} within {seconds:g} s: {why}. Start it again, "
-                    "with the same directory: it continues from there"
-                ) from why
+                error_class = OutcomeUnknown if may_be_admitted else NotCommitted
+                raise error_class(
+                    f"{address} could not join the cluster of {member} within {seconds:g} s: {failure}. Start it "
+                    "again, with the same directory: it continues from there"
+                ) from failure
             time.sleep(RETRY_PAUSE)
 
     def ask(self, client: Client, node_id: str, seconds: float) -> InitialState:
@@ -108,18 +108,18 @@ class Joiner:
         Users start a node with the same `join=` every time, even when `member` is down or was removed. So it is not an
         error if `member` doesn't answer.
         """
-        known = sorted(members)
-        if any(is_same(self.member, each) for each in known):
+        names = sorted(members)
+        if any(is_same(self.member, each) for each in names):
             return True
         try:
-            found = self.cluster_id(self.seconds)
+            found_id = self.cluster_id(self.seconds)
         except ReplidictError as error:
             logger.info("%s: join= has no effect: %s holds a member already. %s", self.address, path, error)
             return False
-        if found not in cluster_ids:
+        if found_id not in cluster_ids:
             raise ValueError(
                 f"{path} holds a node of a different cluster than {self.member}, with the members "
-                f"{', '.join(known)}. To join {self.member}, give this node an empty directory: what is in this one is "
+                f"{', '.join(names)}. To join {self.member}, give this node an empty directory: what is in this one is "
                 "not carried over. To stay in its present cluster, leave out join="
             )
         return True
@@ -160,6 +160,7 @@ class JoinCheck(HelperThread):
         self._cluster_ids = cluster_ids
 
     def _check(self) -> None:
+        """Ask the node of `join=` for its cluster until it answers with this one. Warn while it names another."""
         joiner = self._joiner
         pause, longest = BACKOFF
         while not self._stopping.wait(pause):

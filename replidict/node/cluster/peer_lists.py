@@ -43,16 +43,16 @@ def take_correction(store: Store, address: str, founders: Sequence[str]) -> None
     if len(founders) == 1 or not store.member.has_promised_nothing:
         return
     identity = store.member.identity
-    old = store.member.members.voters
-    has_same_list = {named_among(old, founder) for founder in founders} == set(old)
-    if has_same_list and named_among(old, address) == identity.address:
+    old_founders = store.member.members.voters
+    has_same_list = {named_among(old_founders, founder) for founder in founders} == set(old_founders)
+    if has_same_list and named_among(old_founders, address) == identity.address:
         return
     store.member.begin_anew(address, founded_by(founders)._replace(node_id=_node_id_at(identity, address)))
     logger.info(
         "%s: has taken the corrected addresses. Its address was %s, and its members were %s",
         address,
         identity.address,
-        ", ".join(old),
+        ", ".join(old_founders),
     )
 
 
@@ -64,10 +64,10 @@ def join_instead(store: Store, listen: str | None, join: Joiner) -> bool:
     for sock in listening(join.address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
     identity = store.member.identity
-    beginning = join.join_other_cluster(identity.cluster_id, _node_id_at(identity, join.address))
-    if beginning is not None:
-        store.member.begin_anew(join.address, beginning)
-    return beginning is not None
+    initial_state = join.join_other_cluster(identity.cluster_id, _node_id_at(identity, join.address))
+    if initial_state is not None:
+        store.member.begin_anew(join.address, initial_state)
+    return initial_state is not None
 
 
 def _node_id_at(founder: Identity, address: str) -> str:

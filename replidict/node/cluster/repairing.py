@@ -48,7 +48,7 @@ class Repairer:
         self._settings = settings
         self._security = security
         self._source = source
-        self._given = {*settings.founders, settings.join or settings.address} - {settings.address}
+        self._given_addresses = {*settings.founders, settings.join or settings.address} - {settings.address}
 
     def resume(self) -> None:
         """Finish a repair that was interrupted, if there is one. Raises `StorageError`."""
@@ -79,20 +79,24 @@ class Repairer:
         return self._security
 
     def _run(self, repair: Repair, security: Security) -> None:
+        """Ask the leader, and do what its verdict allows, until the repair is complete. Meanwhile, answer the leader's
+        calls to this node's address. Raises `RepairRefusedError` after the timeout."""
         settings = self._settings
-        old = repair.record.old
-        address = named_among([old.address], settings.address)
-        if address != old.address and settings.discover is None:
-            raise RepairRefusedError(f"it belongs to the node {old.address}, not to {address}. Use its own address")
+        old_node = repair.record.old
+        address = named_among([old_node.address], settings.address)
+        if address != old_node.address and settings.discover is None:
+            raise RepairRefusedError(
+                f"it belongs to the node {old_node.address}, not to {address}. Use its own address"
+            )
         voter_count = 0 if settings.discover is None else settings.voter_count
         deadline = clock() + settings.timeout
 
-        def create_database(beginning: InitialState) -> None:
-            self._directory.create_database(address, lambda: beginning)
+        def create_database(initial_state: InitialState) -> None:
+            self._directory.create_database(address, lambda: initial_state)
 
         with closing(_CallbackListener(repair.record.new_id, address, settings, security)) as listener:
             wait = partial(listener.serve, deadline)
-            search = _LeaderSearch({*old.peers, *self._given}, self._source, security, wait)
+            search = _LeaderSearch({*old_node.peers, *self._given_addresses}, self._source, security, wait)
             while clock() < deadline:
                 verdict = search.ask(repair.question(address, voter_count))
                 if verdict is not None and repair.on_verdict(verdict, create_database):
@@ -125,7 +129,7 @@ class _LeaderSearch:
         self._security = security
         self._wait = wait
         self._lookup: Call[Listed] | None = None
-        self._lookup_at = -inf
+        self._next_lookup_at = -inf
         self._calls: dict[str, Call[RepairVerdict]] = {}
         self._leader: str | None = None
         self._reasons: dict[str, str] = {}
@@ -138,7 +142,7 @@ class _LeaderSearch:
                 self._calls[address] = CallInThread(partial(self._ask_one, address, question), f"{OWN_THREADS}repair")
         look_again_at = inf if self._leader else clock() + RETRY_PAUSE  # `discover=` may have found more by then
         self._wait(lambda: clock() >= look_again_at or any(call.done() for call in self._calls.values()))
-        found = None
+        leaders_verdict = None
         self._leader = None
         for address in [address for address, call in self._calls.items() if call.done()]:
             verdict = self._calls.pop(address).result()
@@ -147,21 +151,23 @@ class _LeaderSearch:
             if verdict.leader is not None:
                 self._addresses.add(verdict.leader)
             if verdict.outcome != "elsewhere":
-                found = verdict
+                leaders_verdict = verdict
                 self._leader = address
-        return found
+        return leaders_verdict
 
-    def _candidates(self, own: str) -> list[str]:
+    def _candidates(self, own_address: str) -> list[str]:
+        """Return the addresses at which the leader may be. This also collects the result of the last lookup of
+        `discover=`, and begins the next lookup if that is due."""
         if self._lookup is not None and self._lookup.done():
             addresses, problem = self._lookup.result()
             self._addresses.update(addresses)
             if problem:
                 self._reasons["discover="] = problem
             self._lookup = None
-            self._lookup_at = clock() + LOOKUP_PAUSE
-        if self._source is not None and self._lookup is None and clock() >= self._lookup_at:
-            self._lookup = CallInThread(partial(resolve, self._source, own), f"{OWN_THREADS}discover")
-        return sorted(self._addresses - {own})
+            self._next_lookup_at = clock() + LOOKUP_PAUSE
+        if self._source is not None and self._lookup is None and clock() >= self._next_lookup_at:
+            self._lookup = CallInThread(partial(resolve, self._source, own_address), f"{OWN_THREADS}discover")
+        return sorted(self._addresses - {own_address})
 
     def _ask_one(self, address: str, question: RepairQuestion) -> RepairVerdict:
         any_name = self._source is not None  # `discover=` may find a node under another address than its own

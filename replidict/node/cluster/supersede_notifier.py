@@ -52,24 +52,25 @@ class SupersedeNotifier(HelperThread):
         self._node = node
         self._security = security
         self._address = address
-        self._old = old
+        self._old_clusters = old
         self._timeouts = Timeouts.of(node.engine.state.options)
         self._last_logged = ""  # the last line logged
         self._log_throttle = LogThrottle(node.engine.address)
 
     def _watch(self) -> None:
+        """Poll the address, and tell any member of an old cluster that answers there to stop."""
         address = self._address
         pause, longest = BACKOFF
         while not self._stopping.wait(POLL_INTERVAL * self._node.engine.state.options.election_timeout):
             self._log_throttle.tick(self._node.engine.clock())
             state = self._node.engine.state
-            if address in map(state.address_of, state.members.all):
+            if address in map(state.address_of, state.members.all):  # a member of the new cluster has it now
                 continue
             try:
                 with Client(address, security=self._security, timeout=self._timeouts.handshake) as client:
-                    if client.cluster_id in self._old:
+                    if client.cluster_id in self._old_clusters:
                         open_closed_in_child(lambda: client)
-                        self._notify(client, self._old[client.cluster_id])
+                        self._notify(client, self._old_clusters[client.cluster_id])
                     elif client.cluster_id != self._node.store.member.identity.cluster_id:
                         raise ReplidictError("the node that runs there now belongs to another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
@@ -82,13 +83,13 @@ class SupersedeNotifier(HelperThread):
     def _notify(self, client: Client, old: schema.Recovered) -> None:
         """Repeat the request to an old member until `stop` is called. Raises an error if the member can't be reached or
         doesn't answer."""
-        _, _, *notice = astuple(notice_of(self._node, old))  # the client sets the id and the timeout
+        _, _, *notice_fields = astuple(notice_of(self._node, old))  # the client sets the id and the timeout
         client.timeout = self._timeouts.connect
         while not self._stopping.is_set:
             try:
-                client.request(SupersedeRequest, *notice)
-                told = "has come back. It was told of the recovery, and stops unless its old cluster has a leader"
-                self._log(logging.WARNING, told)
+                client.request(SupersedeRequest, *notice_fields)
+                text = "has come back. It was told of the recovery, and stops unless its old cluster has a leader"
+                self._log(logging.WARNING, text)
             except (UnreachableError, NotCommitted, OutcomeUnknown):
                 raise
             except (ReplidictError, ValueError) as error:
@@ -97,7 +98,7 @@ class SupersedeNotifier(HelperThread):
             self._stopping.wait(REQUEST_INTERVAL)
 
     def _log(self, level: int, text: str) -> None:
-        """Log a message about the address, unless it repeats the previous message (rule 3)."""
+        """Log a message about the address, unless it repeats the previous message."""
         if self._last_logged != text:
             self._last_logged = text
             about = f"the member that was at {self._address} before the quorum was lost"

@@ -155,7 +155,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
             ReplidictError: The address can't be used, or joining failed.
         """
         super().__init__(str(directory.path))
-        self._is_of_parent = False
+        self._belongs_to_parent = False
         self._node_process: NodeProcessState | None = None
         self._helpers: list[HelperThread] = []
         self._status_calls: StatusCalls | None = None
@@ -213,7 +213,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
     @override
     def _watch(self) -> None:
         """Also report a node whose thread is stuck."""
-        if self._is_of_parent:  # with gevent, this thread continues in a forked child
+        if self._belongs_to_parent:  # with gevent, this thread continues in a forked child
             return
         super()._watch()
         self.node.stuck = self._watchdog.check(self._thread.turns, clock())
@@ -302,12 +302,12 @@ class NodeRunner(ThreadRunner, ProgramListener):
     def _check_joined(self, store: Store, join: Joiner) -> None:
         """Check that `join=` names the cluster of a node that is a member already. If nobody answers, a helper thread
         keeps trying."""
-        member = store.member
-        cluster_ids = {member.identity.cluster_id, *old_clusters(member.recovered)}
-        if member.members.index or store.log.last_index:
+        record = store.member
+        cluster_ids = {record.identity.cluster_id, *old_clusters(record.recovered)}
+        if record.members.index or store.log.last_index:
             addresses = _member_addresses(store)
         else:
-            addresses = {member.identity.address}  # the other founders may be in another cluster
+            addresses = {record.identity.address}  # the other founders may be in another cluster
         if not join.check_joined(self.directory.path, cluster_ids, addresses):
             self._helpers.append(JoinCheck(join, self.directory.path, cluster_ids))
 
@@ -327,8 +327,8 @@ class NodeRunner(ThreadRunner, ProgramListener):
 
     @override
     def close(self, *, farewell: bool = True) -> None:
-        """If the node is stuck, this logs an error and returns. The node then stops when it can."""
-        if not self._is_of_parent:
+        """Stop the node. If it is stuck, this logs an error and returns, and the node stops when it can."""
+        if not self._belongs_to_parent:
             self.node.engine.handover.decline()
             super().close(farewell=farewell)
 
@@ -362,7 +362,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
         with suppress(ReplidictError):  # the node has stopped
             while node.read_only is None and node.stuck is None:
                 call = node.call(node.engine.autopilot.prepare_to_stop)
-                if call.wait(max(deadline - clock(), 0.0)) and call.result():
+                if call.wait(max(deadline - clock(), 0.0)) and call.result():  # the node is ready to stop
                     return
                 if clock() >= deadline:
                     logger.warning("%s: could not hand over its vote within %g s", self.address, HAND_OVER_WITHIN)
@@ -451,6 +451,7 @@ class NodeRunner(ThreadRunner, ProgramListener):
 
     @override
     def _ending(self, error: ReplidictError) -> None:
+        """Fail the waiting calls with `error`, disconnect all programs and clients, and end the background work."""
         self.node.fail_calls(error)
         if self._attached is not None:
             self._attached.close(error)
@@ -467,14 +468,14 @@ class NodeRunner(ThreadRunner, ProgramListener):
     def _release(self) -> None:
         self.node.stuck = None
         self._path_listener.close()
-        _files.discard(self.directory.file)
+        _open_databases.discard(self.directory.file)
         self.directory.close()
 
     @override
     def after_fork(self) -> None:
         """Release what the child has inherited, without touching the parent's database."""
         super().after_fork()
-        self._is_of_parent = True
+        self._belongs_to_parent = True
         self._closing = True
         self.node.abandon(
             ClosedError(
@@ -483,15 +484,15 @@ class NodeRunner(ThreadRunner, ProgramListener):
             )
         )
         self.parts.stop()
-        _of_parents.append(self.node)
+        _inherited_nodes.append(self.node)
 
 
 def _source_of_addresses(settings: NodeSettings, function: Source | None) -> Source | None:
     """Return where `discover=` gets its addresses: from the list in the settings, or else the program's function."""
-    listed = settings.discover
-    if listed is None or (not listed and function is not None):
+    addresses = settings.discover
+    if addresses is None or (not addresses and function is not None):
         return function
-    return listed.copy
+    return addresses.copy
 
 
 def _member_settings(settings: NodeSettings, codec: Codec, serves_programs: bool) -> MemberSettings:
@@ -531,20 +532,20 @@ def _load_or_repair(load: Callable[[], ExitStack], repairer: Repairer) -> ExitSt
 def _claim_file(directory: Directory, cleanup: ExitStack) -> None:
     """Record that this process uses the database. Raises `StorageError` if the parent had it open at the fork: SQLite
     would then rely on locks that only the parent holds."""
-    if _inode(directory.file) in _files_of_parents:
+    if _inode(directory.file) in _inherited_inodes:
         raise StorageError(
             f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
             "allow it to open the same database: use share=True in both, or start this process in another way"
         )
-    _files.add(directory.file)
-    cleanup.callback(_files.discard, directory.file)
+    _open_databases.add(directory.file)
+    cleanup.callback(_open_databases.discard, directory.file)
 
 
 def _create_if_empty(directory: Directory, settings: NodeSettings, join: Joiner | None, cleanup: ExitStack) -> bool:
     """Create the database, unless the directory has one. Returns whether the node has joined a cluster to do so."""
     address = settings.address
     if join is not None:
-        return directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
+        return directory.create_database(address, partial(_join_cluster, directory, address, settings.listen, join))
     if settings.discover is not None and directory.joining.exists():
         directory.create_database(address, partial(_resume_joining, directory, settings))
         return False
@@ -564,19 +565,19 @@ def _member_addresses(store: Store) -> set[str]:
 def _check_owner(store: Store, path: Path, settings: NodeSettings, security: Security | None) -> None:
     """Check that the database belongs to this node, and that the node is still a member. A node with `discover=` may
     have a new address, and is then moved there."""
-    member = store.member
-    stored_address = member.identity.address
+    record = store.member
+    stored_address = record.identity.address
     has_moved = named_among([stored_address], settings.address) != stored_address
     can_move = settings.discover is not None and NO_NETWORK not in (stored_address, settings.address)
     if has_moved and not can_move:
         is_alone = _member_addresses(store) == {stored_address}
         raise another_address(path, stored_address, settings.address, is_alone)
-    if member.promises is not None and settings.discover is None:
+    if record.promises is not None and settings.discover is None:
         raise ValueError(
             f"{path} belongs to a node with discover= that is not a member yet, and other nodes may already count on "
             "it to form a cluster: give discover= again, or give this node an empty directory"
         )
-    if member.members.excludes(member.identity):
+    if record.members.excludes(record.identity):
         raise removed(stored_address)
     if has_moved and security is not None:
         _move(store, path, settings, security)
@@ -592,12 +593,13 @@ def _connect_store(
     except OSError as error:
         raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
     file = directory.file.absolute()
-    checked: dict[sqlite3.Connection, Store] = {}  # `connect` reconnects if it converts the file of an old release
+    # The stores are kept by connection, because `connect` reconnects if it converts the file of an old release.
+    checked_stores: dict[sqlite3.Connection, Store] = {}
 
     def check_rows(db: sqlite3.Connection) -> None:
         mark = read_mark(directory.path) if durability == "fsync" else None
-        checked[db] = Store(db, sqlite_uri(file), log_retain=log_retain, mark=mark)
-        checked[db].preload()
+        checked_stores[db] = Store(db, sqlite_uri(file), log_retain=log_retain, mark=mark)
+        checked_stores[db].preload()
 
     connection = connect(file, durability, check_rows)
     cleanup.callback(connection.close)
@@ -607,7 +609,7 @@ def _connect_store(
         open_files = OpenFiles(file)
     except OSError as error:
         raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
-    store = checked.get(connection) or Store(connection, sqlite_uri(file), log_retain=log_retain, mark=wal.mark)
+    store = checked_stores.get(connection) or Store(connection, sqlite_uri(file), log_retain=log_retain, mark=wal.mark)
     store.attach(file, wal, open_files)
     return store
 
@@ -682,36 +684,36 @@ def locked(path: str | os.PathLike[str]) -> Directory:
         return Directory(path)
     except InUseError:
         nodes = [runner for runner in open_runners() if isinstance(runner, NodeRunner)]
-        ending = [runner for runner in nodes if runner.closes_later and runner.path == absolute(path)]
-        if not ending:
+        closing_nodes = [runner for runner in nodes if runner.closes_later and runner.path == absolute(path)]
+        if not closing_nodes:
             raise
-    for runner in ending:
+    for runner in closing_nodes:
         runner.close()
     return Directory(path)
 
 
-_of_parents: list[RaftNode] = []  # kept forever: a forked child must not even close its parent's SQLite connection
+_inherited_nodes: list[RaftNode] = []  # kept forever: a forked child must not even close its parent's SQLite connection
 
 
-_files: set[Path] = set()
+_open_databases: set[Path] = set()
 """The databases that this process has open or is opening."""
 
-_files_of_parents: set[tuple[int, int] | None] = set()
+_inherited_inodes: set[tuple[int, int] | None] = set()
 
 
 def _inode(file: Path) -> tuple[int, int] | None:
     """Return a file's device and inode, or None if it doesn't exist. SQLite identifies files by this pair."""
     try:
-        found = file.stat()
+        stat = file.stat()
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
 def _after_fork_in_child() -> None:
-    _files_of_parents.update(map(_inode, _files))
-    _files_of_parents.discard(None)
-    _files.clear()
+    _inherited_inodes.update(map(_inode, _open_databases))
+    _inherited_inodes.discard(None)
+    _open_databases.clear()
 
 
 in_forked_child(_after_fork_in_child)
@@ -723,10 +725,10 @@ def _network(
     """Return the factory that the engine calls to create the node's transport."""
     options = settings.options
     identity = store.member.identity
-    old = frozenset(old_clusters(store.member.recovered))
+    old_cluster_ids = frozenset(old_clusters(store.member.recovered))
 
-    def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
-        made = TcpTransport(
+    def new_transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
+        transport = TcpTransport(
             engine,
             node,
             others,
@@ -737,7 +739,7 @@ def _network(
                 identity.address,
                 options.lease_reads,
                 new_process_id(),
-                old_clusters=old,
+                old_clusters=old_cluster_ids,
             ),
             listen=settings.listen,
             security=security,
@@ -746,13 +748,13 @@ def _network(
             timeouts=Timeouts.of(options),
             programs=programs,
         )
-        cleanup.callback(made.destroy)
-        return made
+        cleanup.callback(transport.destroy)
+        return transport
 
-    return transport
+    return new_transport
 
 
-def _admit(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
+def _join_cluster(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
     for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
     return join.join_cluster(directory.new_identity())

@@ -37,7 +37,8 @@ class RelayedCodec(Relay):
                 "the process that runs this node does not have the codec= of its programs. Open the directory once "
                 "with share=False and that codec"
             )
-        return DEFAULT_CODEC.decode(self._convert(msg.Convert(data, False, self.is_fully_labelled())))
+        request = msg.Convert(data, to_stored=False, fully_labelled=self.is_fully_labelled())
+        return DEFAULT_CODEC.decode(self._convert(request))
 
     def _convert(self, request: msg.Convert) -> bytes:
         body = self.ask(msg.encode(request), CONVERT_TIMEOUT, CONVERT_TIMEOUT)

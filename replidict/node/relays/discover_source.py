@@ -56,16 +56,18 @@ class Lookups:
         self._calls: list[CallInThread[Listed]] = []  # those begun since the last result, oldest first
         self._repeat_at = -inf
 
-    def result(self, check: Callable[[], None] = lambda: None) -> Listed:
+    def result(self, check_stopped: Callable[[], None] = lambda: None) -> Listed:
         """Return the result of a lookup, without waiting longer than `LOOKUP_TIMEOUT`. A lookup that takes longer goes
-        on, and a later call gets its result. `check` is called regularly, and can end the wait with an exception."""
+        on, and a later call gets its result. `check_stopped` is called regularly, and can end the wait with an
+        exception."""
         if not self._calls or clock() >= self._repeat_at:
-            first, longest = REPEAT_LOOKUP_AFTER
-            self._repeat_at = clock() + min(first * 2 ** min(len(self._calls), 30), longest)
+            first_delay, longest_delay = REPEAT_LOOKUP_AFTER
+            doublings = min(len(self._calls), 30)  # one for each lookup that hangs
+            self._repeat_at = clock() + min(first_delay * 2**doublings, longest_delay)
             self._calls.append(CallInThread(self._look_up, f"{OWN_THREADS}discover"))
         deadline = clock() + LOOKUP_TIMEOUT
         while (call := next((each for each in reversed(self._calls) if each.done()), None)) is None:
-            check()
+            check_stopped()
             if clock() >= deadline:
                 return [], f"its lookup has not returned within {LOOKUP_TIMEOUT:g} s"
             self._calls[-1].wait(STOP_POLL)
@@ -97,22 +99,23 @@ def call_source(source: Source) -> Listed:
     return sorted(valid), problem
 
 
-def resolve(source: Source, own: str) -> Listed:
-    """Return the addresses that `discover=` stands for. Blocks."""
+def resolve(source: Source, own_address: str) -> Listed:
+    """Return the addresses that `discover=` stands for, without this node's own, and why any are missing. This blocks
+    while host names are resolved."""
     names, problem = call_source(source)
-    found = set[str]()
-    for name in sorted(set(names) - {own}):
+    addresses = set[str]()
+    for name in sorted(set(names) - {own_address}):
         host, port = split_address(name)
         if is_loopback(host):  # `localhost` is one machine, although it has two IP addresses
-            found.add(name)
+            addresses.add(name)
             continue
         try:
-            found.update(_address(target[0], port) for _, target in look_up(host, port))
+            addresses.update(_address(target[0], port) for _, target in look_up(host, port))
         except (ReplidictError, ValueError) as error:
             problem = problem or str(error)
-    if len(found) > ADDRESSES_MAX:
-        return [], f"it stands for {len(found)} addresses, and {ADDRESSES_MAX} is the maximum"
-    return sorted(found - {own}), problem
+    if len(addresses) > ADDRESSES_MAX:
+        return [], f"it stands for {len(addresses)} addresses, and {ADDRESSES_MAX} is the maximum"
+    return sorted(addresses - {own_address}), problem
 
 
 def _address(ip: str, port: int) -> str:

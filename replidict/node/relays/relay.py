@@ -24,11 +24,11 @@ class Relay:
         """Take over the connection of a program, and close those of programs that are gone."""
         with suppress(Empty):
             for _ in range(self._idle.qsize()):
-                other = self._idle.get_nowait()
-                if _is_open(other):
-                    self._idle.put(other)
+                idle_sock = self._idle.get_nowait()
+                if _is_open(idle_sock):
+                    self._idle.put(idle_sock)
                 else:
-                    other.close()
+                    idle_sock.close()
         self._idle.put(sock)
 
     def ask(self, request: bytes, wait: float, timeout: float) -> bytes | None:

@@ -105,8 +105,8 @@ def set_aside(path: Path, folder: Path) -> None:
     """
     target = folder / path.name
     try:
-        stays = path.is_dir() and (path.is_symlink() or os.path.ismount(path) or target.exists())
-        if stays or not os.path.lexists(path):
+        must_stay = path.is_dir() and (path.is_symlink() or os.path.ismount(path) or target.exists())
+        if must_stay or not os.path.lexists(path):
             return
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync(folder.parent)

@@ -75,31 +75,31 @@ class RepairCoordinator:
             return RepairVerdict("elsewhere", f"it follows {leader}" if leader else "it has no leader", leader)
         if state.log.term_at(state.last_applied) != state.term:
             return RepairVerdict("later", "it has only just been elected")
-        name = self._name_of(question.old_id)
-        why = self._lacks_data(question, name) or self._too_old(question.address, Release(*question.release))
+        old_name = self._name_of(question.old_id)
+        why = self._lacks_data(question, old_name) or self._too_old(question.address, Release(*question.release))
         if why:
             return RepairVerdict("elsewhere", why)
         if question.new_id in state.committed_members.node_ids.values():
             return self._admit(question)
-        if (why := self._obstacle(question, name)) is not None:
+        if (why := self._why_wait(question, old_name)) is not None:
             return RepairVerdict("later", why)
         if not question.has_moved_files:
             return RepairVerdict(
                 "approved", voter=self._may_vote(question.old_id), used_bytes=state.store.file.used_bytes()
             )
-        if name is not None:
-            return self._change(RemoveMember(name))
-        return self._change(AddMember(question.address, question.voter, question.new_id, question.voter_count))
+        if old_name is not None:
+            return self._begin_change(RemoveMember(old_name))
+        return self._begin_change(AddMember(question.address, question.voter, question.new_id, question.voter_count))
 
     def _name_of(self, node_id: str) -> str | None:
         """Return the name of the member with this id, even if it was forgotten."""
         members = self._state.members
-        pins = self._state.store.member.pins.node_ids
-        known = {name: pins.get(name) for name in sorted(members.all)} | members.identities
-        return next((name for name, each in known.items() if each == node_id), None)
+        pinned_ids = self._state.store.member.pins.node_ids
+        ids_by_name = {name: pinned_ids.get(name) for name in sorted(members.all)} | members.identities
+        return next((name for name, member_id in ids_by_name.items() if member_id == node_id), None)
 
     def _lacks_data(self, question: RepairQuestion, name: str | None) -> str | None:
-        """Return why this leader's data can't replace that of the damaged node, or None (rule 1)."""
+        """Return why this leader's data can't replace that of the damaged node, or None if it can."""
         if question.origin != self._machine.origin.decode():
             return "it leads a cluster that was created anew, so this directory may have the only copy of the data"
         if not self._has_committed(question.applied, question.applied_term):
@@ -118,7 +118,7 @@ class RepairCoordinator:
             return RepairVerdict("elsewhere", "the repaired node has run before, so this directory is an older copy")
         return RepairVerdict("admitted", members=self._engine.members_are())
 
-    def _obstacle(self, question: RepairQuestion, name: str | None) -> str | None:
+    def _why_wait(self, question: RepairQuestion, name: str | None) -> str | None:
         """Return why the repair has to wait, or None. The old node must be down, the successor must answer the leader's
         call, and the others must be a majority. Returns an empty string while that call is in progress."""
         if name is not None and self._is_running(name):
@@ -129,7 +129,7 @@ class RepairCoordinator:
         if (why := self._callback_failure(question, inquiry)) is not None:
             del self._inquiries[question.new_id, question.address]
             return why
-        return None if self._is_confirmed(inquiry, name) else "it has no majority without this node"
+        return None if self._has_majority_without(inquiry, name) else "it has no majority without this node"
 
     def _is_running(self, name: str) -> bool:
         """Whether the member with this name is this node, or is connected to this node or to one of its peers."""
@@ -148,9 +148,11 @@ class RepairCoordinator:
         """Return the recent inquiry for this node, or begin one."""
         state = self._state
         now = self._state.clock()
-        since = now - CALL_VALID - state.options.election_timeout
+        oldest_valid = now - CALL_VALID - state.options.election_timeout
         self._inquiries = {
-            key: each for key, each in self._inquiries.items() if each.term == state.term and each.began > since
+            key: inquiry
+            for key, inquiry in self._inquiries.items()
+            if inquiry.term == state.term and inquiry.began > oldest_valid
         }
         key = question.new_id, question.address
         if key not in self._inquiries:
@@ -161,15 +163,16 @@ class RepairCoordinator:
 
     def _callback_failure(self, question: RepairQuestion, inquiry: _Inquiry) -> str | None:
         try:
-            reached = inquiry.call.result()
+            node_id = inquiry.call.result()
         except ReplidictError as error:
             return f"it can't call this node back: {error}"
-        return None if reached == question.new_id else f"it reaches another node than this one at {question.address}"
+        return None if node_id == question.new_id else f"it reaches another node than this one at {question.address}"
 
-    def _is_confirmed(self, inquiry: _Inquiry, name: str | None) -> bool:
-        answered = self._engine.replication.rounds.answered
-        others = [peer.address for peer, last in answered.items() if last > inquiry.round and peer.address != name]
-        return self._state.members.is_majority([self._state.address, *others])
+    def _has_majority_without(self, inquiry: _Inquiry, name: str | None) -> bool:
+        answered_rounds = self._engine.replication.rounds.answered
+        responders = [peer.address for peer, last_round in answered_rounds.items() if last_round > inquiry.round]
+        confirming_peers = [address for address in responders if address != name]
+        return self._state.members.is_majority([self._state.address, *confirming_peers])
 
     def _may_vote(self, node_id: str) -> bool:
         members = self._state.members
@@ -177,7 +180,7 @@ class RepairCoordinator:
             return not forgotten.reader
         return self._name_of(node_id) not in members.readers
 
-    def _change(self, change: AddMember | RemoveMember) -> RepairVerdict:
+    def _begin_change(self, change: AddMember | RemoveMember) -> RepairVerdict:
         """Begin a change if that is possible now. The next question finds out whether it was committed."""
         state = self._state
         address = state.address_of(change.address)

@@ -34,28 +34,28 @@ class MemberFile:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._path = engine.state.directory / MEMBER
-        self._seen: object = None
+        self._last_inputs: object = None
         self._check_at = -inf
 
     def update(self, origin: str) -> None:
         """Bring the file up to date. A failure is only logged, because a node must be able to run on a full disk."""
         engine = self._engine
         store = self._engine.store
-        seen = engine.machine.level, store.member.members.index, store.member.pins.addresses
-        if seen == self._seen and engine.clock() < self._check_at:
+        inputs = engine.machine.level, store.member.members.index, store.member.pins.addresses
+        if inputs == self._last_inputs and engine.clock() < self._check_at:
             return
-        self._seen = seen
+        self._last_inputs = inputs
         self._check_at = engine.clock() + CHECK_INTERVAL
-        me = store.member.identity
+        identity = store.member.identity
         state = engine.state
         peers = sorted(map(state.address_of, state.committed_members.all - {state.address}))
-        record = MemberFacts(me.cluster_id, origin, me.node_id, me.address, peers)
+        record = MemberFacts(identity.cluster_id, origin, identity.node_id, identity.address, peers)
         try:
             store.file.check_files()
-            found = read_record(self._path, MemberFacts)
-            if found is not None and (found.node_id != me.node_id or not peers):
+            stored_record = read_record(self._path, MemberFacts)
+            if stored_record is not None and (stored_record.node_id != identity.node_id or not peers):
                 remove(self._path)
-            if found != record and peers and engine.machine.level >= REPAIR_LEVEL:
+            if stored_record != record and peers and engine.machine.level >= REPAIR_LEVEL:
                 write_record(self._path, record)
         except FilesLostError:
             pass  # the directory may be another node's now, and this node is about to notice

@@ -48,8 +48,8 @@ from replidict.version import THIS
 
 logger = Logger(__name__)
 
-REST = 24 * 3600.0
-"""For how long after a repair another one is refused, in seconds (rule 5)."""
+REPAIR_COOLDOWN = 24 * 3600.0
+"""For how long after a repair another one is refused, in seconds."""
 
 
 class RepairRefusedError(StorageError):
@@ -66,14 +66,14 @@ class Repair:
     @classmethod
     def begin(cls, directory: Path, finding: str, new_id: str, now: float) -> Repair:
         """Prepare the repair of a damaged directory, without changing it. Raises `RepairRefusedError`."""
-        last = read_record(directory / REPAIR, RepairRecord)
-        if last is not None and last.stage == "admitted" and abs(now - last.at) < REST:
+        last_repair = read_record(directory / REPAIR, RepairRecord)
+        if last_repair is not None and last_repair.stage == "admitted" and abs(now - last_repair.at) < REPAIR_COOLDOWN:
             raise RepairRefusedError(
                 "it was already repaired less than a day ago. Its disk or memory is probably faulty: replace this "
                 "member with one on new hardware"
             )
-        old = read_record(directory / MEMBER, MemberFacts)
-        if old is None:
+        old_node = read_record(directory / MEMBER, MemberFacts)
+        if old_node is None:
             raise RepairRefusedError(
                 f"the file `{MEMBER}` with its identity is missing or damaged. A node has that file only if its "
                 f"cluster has other members and feature level {REPAIR_LEVEL}"
@@ -86,7 +86,7 @@ class Repair:
             mark = None  # as if its checksums were wrong
         applied = (0, 0) if mark is None else (mark.applied, mark.applied_term)
         folder = unused_folder(directory, new_id)
-        return cls(directory, RepairRecord("asking", old, new_id, now, printable(finding, 1000), *applied, folder))
+        return cls(directory, RepairRecord("asking", old_node, new_id, now, printable(finding, 1000), *applied, folder))
 
     @classmethod
     def resume(cls, directory: Path) -> Repair | None:
@@ -96,11 +96,11 @@ class Repair:
             return None
         repair = cls(directory, record)
         if record.stage == "joining" and (directory / FILE_NAME).exists():
-            repair._close()
+            repair._finish()
             return None
-        found = identity_of(directory)
+        identity = identity_of(directory)
         # An operator may have put another node here, for instance with `replidict recover`.
-        return repair if found is None or found.node_id == record.old.node_id else None
+        return repair if identity is None or identity.node_id == record.old.node_id else None
 
     def question(self, address: str, voter_count: int) -> RepairQuestion:
         """Return what to ask the leader next. The node must answer calls to `address` with its new id."""
@@ -128,12 +128,12 @@ class Repair:
         if verdict.outcome == "approved" and record.stage == "asking":
             self._check_room(verdict.used_bytes)
             self._save(stage="moving", voter=verdict.voter)
-        elif (told := verdict.members) is not None and record.stage == "joining":
+        elif (listed := verdict.members) is not None and record.stage == "joining":
             members = schema.Members(
-                told.index, told.voters, told.learners, told.node_ids, told.readers, told.autopilot
+                listed.index, listed.voters, listed.learners, listed.node_ids, listed.readers, listed.autopilot
             )
             create_database(InitialState(record.old.cluster_id, record.new_id, members))
-            self._close()
+            self._finish()
         return self.record.stage == "admitted"
 
     def _check_room(self, used_bytes: int) -> None:
@@ -159,7 +159,7 @@ class Repair:
             set_aside(self.directory / name, folder)
         self._save(stage="joining")
 
-    def _close(self) -> None:
+    def _finish(self) -> None:
         remove(self.directory / JOINING)
         self._save(stage="admitted")
 

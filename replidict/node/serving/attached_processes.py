@@ -56,7 +56,7 @@ MOST = 512
 
 LINES_MAX = 1000
 
-_OPENING = msg.Attach, msg.Leave, msg.GiveWay, msg.OfferCodec, msg.OfferDiscover, msg.BecomeClient
+_FIRST_MESSAGES = msg.Attach, msg.Leave, msg.GiveWay, msg.OfferCodec, msg.OfferDiscover, msg.BecomeClient
 
 
 class NodeProcessState(logging.Handler):
@@ -96,10 +96,10 @@ class _Process(Subscriber):
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
-        self.successor: Relay | LocalClients | None = None
+        self.next_owner: Relay | LocalClients | None = None
         """What takes over the connection, if the process offers its codec or `discover=` function, or becomes a
         client."""
-        self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
+        self.last_message: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
         self.session: int | None = None
@@ -157,13 +157,13 @@ class AttachedProcesses(CopyFeed[_Process]):
         self._clients = clients
         self._security = security
         self._node_process = node_process
-        self._relay = None if node_process is None else node_process.codec
-        self._source = None if node_process is None else node_process.source
-        if self._relay is not None:
-            self._relay.is_fully_labelled = node.machine.is_fully_labelled
-        self._order = count(1)
-        self._accept_again = inf
-        self._watch()
+        self._codec_relay = None if node_process is None else node_process.codec
+        self._discover_relay = None if node_process is None else node_process.source
+        if self._codec_relay is not None:
+            self._codec_relay.is_fully_labelled = node.machine.is_fully_labelled
+        self._attach_order = count(1)
+        self._accept_again_at = inf
+        self._watch_listener()
         node.after_step += (self.step,)
 
     def users(self) -> list[int | None]:
@@ -178,11 +178,12 @@ class AttachedProcesses(CopyFeed[_Process]):
         watchers = status.watchers + sum(each.watchers for each in processes)
         return replace(status, sharing="host", attached=tuple(sorted(pids)), watchers=watchers)
 
-    def _watch(self) -> None:
+    def _watch_listener(self) -> None:
         events = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
         self._node.engine.poller.subscribe(self._entrance.listener.fileno(), self._accept, events)
 
     def _accept(self, fd: int, mask: int) -> None:
+        """Accept a connection. The entrance passes it to `_admit` once it has checked the process's user."""
         engine = self._node.engine
         try:
             sock = unix.accept(self._entrance.listener)
@@ -191,7 +192,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 # Stop polling for a while. The connection stays in the backlog, so the poller would report it again at
                 # once.
                 engine.poller.unsubscribe(fd)
-                self._accept_again = engine.clock() + ACCEPT_PAUSE
+                self._accept_again_at = engine.clock() + ACCEPT_PAUSE
             return
         try:
             sock.setblocking(False)
@@ -214,11 +215,12 @@ class AttachedProcesses(CopyFeed[_Process]):
     # -- messages from processes --------------------------------------------------------------------------------------
 
     def _on_message(self, process: _Process, body: bytearray) -> None:
+        """Handle the messages that begin or end a connection, and pass all others to `_handle`."""
         try:
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        if not process.attached and not isinstance(message, _OPENING):
+        if not process.attached and not isinstance(message, _FIRST_MESSAGES):
             raise WireError("protocol", "it has sent a message before attaching")
         match message:
             case msg.Attach():
@@ -226,13 +228,13 @@ class AttachedProcesses(CopyFeed[_Process]):
             case msg.GiveWay() if self._node_process is None:
                 self._send(process, msg.AttachRefused("the process that runs this node does not give way"))
             case msg.Leave() | msg.GiveWay():
-                process.leaves = message
+                process.last_message = message
                 process.connection.end("it has closed its dict")
             case msg.OfferCodec() | msg.OfferDiscover():
-                process.successor = self._relay if isinstance(message, msg.OfferCodec) else self._source
+                process.next_owner = self._codec_relay if isinstance(message, msg.OfferCodec) else self._discover_relay
                 process.connection.end("it only answers requests")
             case msg.BecomeClient():
-                process.successor = self._clients
+                process.next_owner = self._clients
                 process.connection.send(msg.encode(msg.Reply(0)))
                 process.connection.end("it has become a client")
             case _:
@@ -253,7 +255,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         process.pid = process.pid or message.pid
         process.accepted = True
         self._note_releases()
-        attached = msg.Attached(
+        reply = msg.Attached(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
             address=identity.address,
@@ -261,19 +263,19 @@ class AttachedProcesses(CopyFeed[_Process]):
             alone=node.is_founder_alone,
             security=self._security,
             # Without a network, opening the dict starts no thread, because the program may still fork.
-            wants_codec=self._relay is not None and (identity.address != NO_NETWORK or message.in_use),
-            wants_discover=self._source is not None,
+            wants_codec=self._codec_relay is not None and (identity.address != NO_NETWORK or message.in_use),
+            wants_discover=self._discover_relay is not None,
             level=LEVEL,
         )
-        self._send(process, attached)
+        self._send(process, reply)
         if not message.in_use:
             return
         process.leases.update(message.leases)
         process.oldest_state = message.applied
         process.term_id = message.term_id
-        process.attached = next(self._order)
-        process.leaves = None
-        self._reported = None
+        process.attached = next(self._attach_order)
+        process.last_message = None
+        self._last_summary = None  # forces a new status report
         self._begin_feed(process, message.subscribe, has_copy=bool(message.node_id))
         logger.info("%s: process %s attached", node.engine.address, process.pid)
 
@@ -299,8 +301,8 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"{self._directory} holds another node now than when this process attached, so this process's copy "
                 "of the dict is no longer valid. Open the dict again"
             )
-        other_log = self._other_log(message.applied, message.term_id)
-        return None if other_log is None else msg.AttachRefused(other_log)
+        why_diverged = self._why_diverged(message.applied, message.term_id)
+        return None if why_diverged is None else msg.AttachRefused(why_diverged)
 
     @override
     def _on_batch(self, process: _Process, batch: cmd.Batch) -> None:
@@ -313,32 +315,32 @@ class AttachedProcesses(CopyFeed[_Process]):
     def step(self) -> None:
         """Send newly applied entries to the processes, and handle those that have disconnected."""
         now = self._node.engine.clock()
-        if now >= self._accept_again:
-            self._accept_again = inf
-            self._watch()
+        if now >= self._accept_again_at:
+            self._accept_again_at = inf
+            self._watch_listener()
         if self._processes:
             if any(process.connection.dead for process in self._due.values()):
                 self._handle_disconnects()
-            self._pass_lines()
+            self._send_log_lines()
             self._feed()
 
     def _close_session(self, process: _Process) -> None:
         """Close the session of a process that has ended without doing so itself."""
-        if process.leaves is None and process.session in self._node.machine.sessions:
+        if process.last_message is None and process.session in self._node.machine.sessions:
             self._node.leases.submit_until_applied(cmd.CloseSession(process.session))
 
     def _handle_disconnects(self) -> None:
-        """End the leases of disconnected processes (rule 1), and close their connections.
+        """End the leases of disconnected processes, and close their connections.
 
         A node process does not close its last connection, but passes it to the main thread, which keeps it open until
         the node process exits. The program at the other end waits until the connection is closed, because only then is
         the directory unlocked. The main thread also takes over the connection of a `replidict serve` that wants to run
         the node (`GiveWay`).
         """
-        gone = [fd for fd, process in self._processes.items() if process.connection.dead]
-        for process in [self._processes.pop(fd) for fd in gone]:
+        dead_fds = [fd for fd, process in self._processes.items() if process.connection.dead]
+        for process in [self._processes.pop(fd) for fd in dead_fds]:
             self._end_feed(process)
-            self._reported = None
+            self._last_summary = None
             self._note_releases()
             if process.attached:
                 why = process.connection.why
@@ -346,14 +348,16 @@ class AttachedProcesses(CopyFeed[_Process]):
                 if process.leases:
                     self._node.leases.end(sorted(process.leases))
                 self._close_session(process)
-            if process.successor is not None:
-                process.successor.add(process.connection.detach())
-            elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
-                self._node_process.take_over(process.leaves, process.connection.detach())
+            if process.next_owner is not None:
+                process.next_owner.add(process.connection.detach())
+            elif self._node_process is not None and (
+                not self._processes or isinstance(process.last_message, msg.GiveWay)
+            ):
+                self._node_process.take_over(process.last_message, process.connection.detach())
             else:
                 process.connection.close()
 
-    def _pass_lines(self) -> None:
+    def _send_log_lines(self) -> None:
         """Send the node process's log lines to the first attached process whose connection has room."""
         if self._node_process is None or not self._node_process.lines:
             return
@@ -369,11 +373,11 @@ class AttachedProcesses(CopyFeed[_Process]):
     @override
     def _announce(self, report: msg.NodeStatus, processes: Collection[_Process]) -> None:
         super()._announce(report, processes)
-        attached = [each for each in self._processes.values() if each.attached]
-        if self._node_process is not None and attached:
+        attached_processes = [each for each in self._processes.values() if each.attached]
+        if self._node_process is not None and attached_processes:
             # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
             # "host" to exactly one process: the one that attached first.
-            host = min(attached, key=attrgetter("attached"))
+            host = min(attached_processes, key=attrgetter("attached"))
             if host.status is self._status:
                 host.status = msg.encode(replace_in(report, status=replace(report.status, sharing="host")))
 
@@ -381,17 +385,19 @@ class AttachedProcesses(CopyFeed[_Process]):
     def _reply_to(self, request: msg.Request) -> msg.Reply:
         if not isinstance(request, msg.MakeBackup):
             return super()._reply_to(request)
-        made = self._backups.make(request.path)
-        return msg.Reply(request.number, backup=(str(made.path), made.revision, made.index, made.keys, made.size))
+        backup = self._backups.make(request.path)
+        return msg.Reply(
+            request.number, backup=(str(backup.path), backup.revision, backup.index, backup.keys, backup.size)
+        )
 
     # -- closing ------------------------------------------------------------------------------------------------------
 
     def await_ended_leases(self, seconds: float) -> None:
-        """Wait at most `seconds` until the leases of all disconnected processes have ended (rule 1). Any thread except
+        """Wait at most `seconds` until the leases of all disconnected processes have ended. Any thread except
         the node's may call this."""
         done = Latch()
 
-        def look() -> None:
+        def end_leases() -> None:
             self._handle_disconnects()
             if self._node.proposals.busy:
                 # This empty command is applied after those that end the leases.
@@ -400,9 +406,9 @@ class AttachedProcesses(CopyFeed[_Process]):
                 done.set()
 
         with suppress(ReplidictError):  # raised if the node has stopped
-            # Run `look` one step later than usual. Before that step, the node reads from all connections, so it notices
-            # which processes have disconnected.
-            self._node.call(lambda: self._node.call(look))
+            # Run `end_leases` one step later than usual. Before that step, the node reads from all connections, so it
+            # notices which processes have disconnected.
+            self._node.call(lambda: self._node.call(end_leases))
             done.wait(seconds)
 
     @override
@@ -412,7 +418,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         if self._node_process is not None and not isinstance(failure, ClosedError):
             text = f"{self._node.engine.address}: the node has stopped: {failure}"
             self._node_process.lines.append(msg.Logged(__name__, logging.ERROR, text))
-            self._pass_lines()
+            self._send_log_lines()
             for process in self._processes.values():
                 if process.attached:
                     self._send(process, msg.AttachRefused(text, try_again=True))

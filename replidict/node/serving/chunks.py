@@ -38,27 +38,27 @@ class Gathering:
         # The garbage collector would search one long list again and again, and freeing it would be a long step.
         self._parts: deque[tuple[Item, ...]] = deque()
         self._edges = None if ranges is None else _edges_of(ranges)
-        self._rest: Iterator[tuple[Hashable, Item]] | None = None
-        if ranges is not None and (few := _few_in(machine, ranges)) is not None:
-            self._parts.append(few)
+        self._unsearched: Iterator[tuple[Hashable, Item]] | None = None
+        if ranges is not None and (items := _items_if_few(machine, ranges)) is not None:
+            self._parts.append(items)
         else:
-            self._rest = iter(machine.pairs())
+            self._unsearched = iter(machine.pairs())
 
     @property
     def is_done(self) -> bool:
         """Whether all items are collected."""
-        return self._rest is None
+        return self._unsearched is None
 
     def advance(self) -> None:
         """Search some more keys."""
-        part = [*islice(self._rest or (), SEARCH_AT_ONCE)]
-        if len(part) < SEARCH_AT_ONCE:
-            self._rest = None
+        pairs = [*islice(self._unsearched or (), SEARCH_AT_ONCE)]
+        if len(pairs) < SEARCH_AT_ONCE:
+            self._unsearched = None
         if (edges := self._edges) is None:
-            found = [item for _, item in part]
-        else:
-            found = [item for key, item in part if type(key) is str and bisect_right(edges, key) % 2]
-        self._parts.append(tuple(found))
+            items = [item for _, item in pairs]
+        else:  # a key is in a range if an odd number of edges comes before it
+            items = [item for key, item in pairs if type(key) is str and bisect_right(edges, key) % 2]
+        self._parts.append(tuple(items))
 
     def wait(self) -> Iterator[None]:
         """Yield None until all items are collected."""
@@ -77,17 +77,17 @@ def _edges_of(ranges: Sequence[KeyRange]) -> list[str]:
     return sorted(edge for pair in bounds for edge in pair if edge is not None)
 
 
-def _few_in(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
+def _items_if_few(machine: StateMachine, ranges: Sequence[KeyRange]) -> tuple[Item, ...] | None:
     """Return the items in these ranges, or None if they can't be found in one step."""
     if len(ranges) > RANGES_AT_ONCE:
         return None
-    found: list[Item] = []
-    for each in ranges:
-        items = machine.key_runs.within(each, 5 * SEARCH_AT_ONCE - len(found), machine.next_position)
+    all_items: list[Item] = []
+    for key_range in ranges:
+        items = machine.key_runs.within(key_range, 5 * SEARCH_AT_ONCE - len(all_items), machine.next_position)
         if items is None:
             return None
-        found += items
-    return tuple(found)
+        all_items += items
+    return tuple(all_items)
 
 
 def gather(machine: StateMachine, ranges: Sequence[KeyRange] | None, unfinished: deque[Gathering]) -> Gathering:

@@ -105,10 +105,10 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
     def __init__(self, node: RaftNode, cluster: ClusterAdmin) -> None:
         super().__init__(node, cluster, "connected")
         self._allowances: WeakValueDictionary[str, Allowance] = WeakValueDictionary()  # by the id of the token
-        self._checked_tokens: object = None
+        self._checked_tokens_version: object = None
         self._dismissed: deque[tuple[float, _RemoteProcess]] = deque()  # each with the time at which it is closed
         self._token_status: bytes | None = None  # `_status`, as processes with a token get it
-        self._token_bytes = 0  # how much processes with a token have sent since the last step
+        self._bytes_from_tokens = 0  # how much processes with a token have sent since the last step
 
     def add(self, connection: IncomingConnection) -> None:
         """Serve a process that has authenticated."""
@@ -118,7 +118,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             return
         if not self._processes:
             self._node.after_step += (self.step,)
-            self._reported = None
+            self._last_summary = None
             self._status = None
             self._token_status = None
         process = _RemoteProcess(connection)
@@ -128,7 +128,9 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
 
     @override
     def step(self) -> None:
-        self._token_bytes = 0
+        """Close the connections of dismissed processes when their time is up, forget the processes that have
+        disconnected, and feed the others."""
+        self._bytes_from_tokens = 0
         self._check_tokens()
         while self._dismissed and self._dismissed[0][0] <= self._node.engine.clock():
             _, dismissed = self._dismissed.popleft()
@@ -148,19 +150,20 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._stop_stepping()
 
     def _on_message(self, process: _RemoteProcess, body: bytearray) -> None:
+        """Decode a message, check it against the process's token if there is one, and handle it."""
         if process.token is not None:
             self._check_tokens()
             if process.is_dismissed:
                 return
-            self._token_bytes += len(body)
-            if self._token_bytes > UNPACED_BYTES:
-                keep_alive()
+            self._bytes_from_tokens += len(body)
+            if self._bytes_from_tokens > UNPACED_BYTES:
+                keep_alive()  # decoding may take long, so send any heartbeats that are due
             check_parts(body)
         try:
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        is_out_of_order = isinstance(message, msg.Connect) == process.accepted
+        is_out_of_order = isinstance(message, msg.Connect) == process.accepted  # a second `Connect`, or none yet
         if is_out_of_order and not isinstance(message, msg.Urgent):
             raise WireError("protocol", "a process must introduce itself first, and only once")
         if process.token is not None and not self._permits(process, process.token, message, len(body)):
@@ -173,6 +176,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._handle(process, message)
 
     def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
+        """Accept or refuse a process that has introduced itself. If it is accepted, begin to send it changes."""
         process.release = release_of(message.level, message.release)
         process.program = printable(message.program)
         if (refusal := self._refusal(process, message)) is not None:
@@ -189,10 +193,11 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         self._begin_feed(process, message.subscribe, has_copy=message.has_copy)
         self._pong(process, message.sent)
         self._note_releases()
-        how = "" if process.token is None else f" with the token {process.token.access.name!r}"
-        logger.info("%s: a process on %s has connected%s", address, process.connection.remote, how)
+        with_token = "" if process.token is None else f" with the token {process.token.access.name!r}"
+        logger.info("%s: a process on %s has connected%s", address, process.connection.remote, with_token)
 
     def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
+        """Return the answer to a process that may not connect, or None if it may."""
         node = self._node
         if message.version != msg.VERSION:
             return msg.AttachRefused(
@@ -214,8 +219,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 "it belongs to another cluster than the one that this process has its copy from: the cluster was "
                 "restored, recovered, or wiped and created again. Close this dict, and connect again"
             )
-        if (other_log := self._other_log(message.applied, message.term_id)) is not None:
-            return msg.AttachRefused(other_log)
+        if (why_diverged := self._why_diverged(message.applied, message.term_id)) is not None:
+            return msg.AttachRefused(why_diverged)
         if sum(each.accepted and not each.connection.dead for each in self._processes.values()) >= CONNECTED_MAX:
             why = f"it has {CONNECTED_MAX} connected processes, its maximum: close some of them, or add a member"
             return msg.AttachRefused(why, try_again=True)
@@ -226,17 +231,17 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if process.connection.full:
             return  # the queued data shows that this node is alive
         engine = self._node.engine
-        age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
+        copy_age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
         state = engine.state
-        time = self._node.cluster_clock.now()
-        if isinstance(effects := process.feed, EffectFeed):
-            if self._reported is None:  # there was no step since the first process came, so there is no status
+        cluster_time = self._node.cluster_clock.now()
+        if isinstance(feed := process.feed, EffectFeed):
+            if self._last_summary is None:  # there was no step since the first process came, so there is no status
                 self._report_status(engine.clock())
             self._send_status(process)
-            effects.report_progress(state.commit_index)
-            self._send_effects_now(process, effects)
-        leader_age = age if state.is_leader else engine.follower.leader_age
-        self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied, leader_age))
+            feed.report_progress(state.commit_index)
+            self._send_effects_now(process, feed)
+        leader_age = copy_age if state.is_leader else engine.follower.leader_age
+        self._send(process, msg.Pong(echo, cluster_time, state.commit_index, copy_age, state.last_applied, leader_age))
 
     # -- access tokens ------------------------------------------------------------------------------------------------
 
@@ -255,30 +260,30 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
     def _check_tokens(self) -> None:
         """Dismiss the processes whose token has ended or lost a right, and give the others any new rights."""
         tokens = self._node.machine.coordination.tokens
-        if self._checked_tokens is tokens.version:
+        if self._checked_tokens_version is tokens.version:
             return
-        self._checked_tokens = tokens.version
+        self._checked_tokens_version = tokens.version
         for process in self._processes.values():
-            if (known := process.token) is None or process.is_dismissed:
+            if (old_token := process.token) is None or process.is_dismissed:
                 continue
-            token = tokens.by_id.get(known.id)
+            new_token = tokens.by_id.get(old_token.id)
             feed = process.feed
-            if token is None:
-                self._dismiss(process, known.access.ended())
-            elif (token.access, token.generation) == (known.access, known.generation):
+            if new_token is None:
+                self._dismiss(process, old_token.access.ended())
+            elif (new_token.access, new_token.generation) == (old_token.access, old_token.generation):
                 continue
             elif not isinstance(feed, TokenFeed):  # no rights have been used yet
-                process.token = token
+                process.token = new_token
             elif not feed.has_begun:  # this node may only be catching up, so just make the process reconnect
                 self._end_feed(process)
                 process.is_dismissed = True
                 process.connection.close()
                 self._visit(process)
-            elif token.generation == known.generation:  # the token has only gained rights
-                process.token = token
-                feed.widen(token)
+            elif new_token.generation == old_token.generation:  # the token has only gained rights
+                process.token = new_token
+                feed.widen(new_token)
             else:
-                self._dismiss(process, known.access.narrowed())
+                self._dismiss(process, old_token.access.narrowed())
 
     def _dismiss(self, process: _RemoteProcess, why: AccessDenied) -> None:
         """Send a process the outcomes of its last writes and the reason, and close its connection a little later."""

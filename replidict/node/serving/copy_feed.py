@@ -95,7 +95,7 @@ class Subscriber(ABC):
         """What the process calls itself, if it has said so."""
         self.reads = 0
         self.writes = 0
-        self.counted = 0, 0
+        self.last_counted_batch = 0, 0
         """The session and sequence number of the last batch in `writes`, so that a resent one doesn't count twice."""
 
     @property
@@ -123,10 +123,10 @@ class CopyFeed(ABC, Generic[Served]):
         self._logs = LogFeeds(node, kind)
         self._status: bytes | None = None  # the last `NodeStatus` message
         self._route: object = None  # the way to the leader, as last reported
-        self._routes = 0  # how often the route has changed
-        self._reported: object = None  # a summary of the last report; None forces a new one
-        self._expired = 0  # the last `NodeStatus.expired`
-        self._report_at = 0.0
+        self._route_changes = 0  # how often the route has changed
+        self._last_summary: object = None  # a summary of the last report; None forces a new one
+        self._last_expired = 0  # the last `NodeStatus.expired`
+        self._next_report_at = 0.0
         cluster.program_sources.append(self._list_programs)
 
     @abstractmethod
@@ -144,8 +144,8 @@ class CopyFeed(ABC, Generic[Served]):
     def _begin_feed(self, process: Served, subscribe: msg.Subscribe | None, *, has_copy: bool) -> None:
         """Begin to send the log or, if the process has asked for them, effects."""
         if subscribe is None:
-            copied = process.oldest_state if has_copy else -1
-            process.feed = LogFeed(self._logs, process.connection, process.release, copied)
+            copied_index = process.oldest_state if has_copy else -1
+            process.feed = LogFeed(self._logs, process.connection, process.release, copied_index)
         else:
             process.feed = self._new_effects(process)
             try:
@@ -176,8 +176,9 @@ class CopyFeed(ABC, Generic[Served]):
 
     # -- messages from processes --------------------------------------------------------------------------------------
 
-    def _other_log(self, applied: int, term_id: str | None) -> str | None:
-        """Return why a process is refused, if this node already knows that its copy is from another log (rule 5)."""
+    def _why_diverged(self, applied: int, term_id: str | None) -> str | None:
+        """Return why a process is refused, if this node already knows that its copy has entries that the cluster has
+        lost."""
         machine = self._node.machine
         if term_id is None or machine.applied_index < applied or machine.term_ids.at(applied) in (term_id, None):
             return None
@@ -189,13 +190,13 @@ class CopyFeed(ABC, Generic[Served]):
     def _verify(self, process: Served, feed: Feed) -> None:
         """Check that a process's copy comes from this cluster's log, once this node has applied as much as it has."""
         machine = self._node.machine
-        if (why := self._other_log(process.oldest_state, process.term_id)) is not None:
+        if (why := self._why_diverged(process.oldest_state, process.term_id)) is not None:
             self._send(process, msg.AttachRefused(why))
             process.is_refused = True
         elif machine.applied_index >= process.oldest_state:
             if machine.term_ids.at(process.oldest_state) is None:
-                feed.replace_copy()  # too old to tell
-            process.term_id = None
+                feed.replace_copy()  # this node no longer knows that entry's term, so it can't verify the copy
+            process.term_id = None  # marks the process as verified
 
     def _handle(self, process: Served, message: msg.FromCopy | msg.Request) -> None:
         match message:
@@ -215,21 +216,22 @@ class CopyFeed(ABC, Generic[Served]):
                 self._begin_request(process, message)
 
     def _handle_partial(self, process: Served, message: msg.OfPartial) -> None:
-        if not isinstance(effects := process.feed, EffectFeed):
+        """Handle a query, a subscription or a cancellation from a process that copies only some keys."""
+        if not isinstance(feed := process.feed, EffectFeed):
             raise WireError("protocol", "it has sent a message that only a partial copy may send")
         try:
             if isinstance(message, msg.AskQuery):
                 process.reads += 1
-                if self._can_feed(process) and effects.answer_at_once(message):
+                if self._can_feed(process) and feed.answer_at_once(message):
                     return
-                effects.ask(message)
+                feed.ask(message)
             elif isinstance(message, msg.Subscribe):
-                effects.subscribe(message)
+                feed.subscribe(message)
             else:
-                effects.cancel(message.numbers)
+                feed.cancel(message.numbers)
         except _UNDECODABLE as error:
             raise _invalid(error) from error
-        self._send_effects_now(process, effects)
+        self._send_effects_now(process, feed)
 
     def _send_effects_now(self, process: Served, effects: EffectFeed) -> None:
         """Answer a message without waiting for a step, unless that takes more than one message."""
@@ -255,26 +257,28 @@ class CopyFeed(ABC, Generic[Served]):
         leases = request.leases
         operation: cmd.Operation = cmd.RenewLeases(leases)
         if token is not None:
-            owned = (lease for lease in paced(leases) if coordination.leases.owner(lease) == token.id)
-            leases = list(dict.fromkeys(owned))
+            own_leases = (lease for lease in paced(leases) if coordination.leases.owner(lease) == token.id)
+            leases = list(dict.fromkeys(own_leases))
             operation = cmd.AsToken(token.id, cmd.RenewLeases(leases))
 
-        def answered() -> None:
-            if write.error is None and isinstance(write.result, int) and not (token and process.connection.full):
+        def on_answered() -> None:
+            is_renewed = write.error is None and isinstance(write.result, int)
+            if is_renewed and not (token and process.connection.full):  # a token must not make answers pile up
                 self._send(process, msg.Renewed(request.sent, [*filter(coordination.clock.is_open, leases)]))
 
         if process.renewal is not None and not process.renewal.answered:
             proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
-        write = Write(operation, 16 * len(leases), answered)
+        write = Write(operation, 16 * len(leases), on_answered)
         process.renewal = write
         with suppress(ReplidictError):  # raised if the node is read-only
             proposals.submit(write, first=True, is_call=False)
         self._request_full_step()
 
     def _begin_request(self, process: Served, request: msg.AskIndex | msg.Request) -> None:
+        """Begin a request for the read index in this thread, or any other request in a worker thread."""
         process.requests += 1
         if process.requests + process.unread_replies > REQUESTS_MAX:
-            raise WireError("protocol", "it sends requests without waiting for the answers")
+            raise WireError("protocol", f"it sends over {REQUESTS_MAX:,} requests without waiting for the answers")
         number = request.number
         if isinstance(request, msg.AskIndex):
             process.reads += 1
@@ -309,20 +313,20 @@ class CopyFeed(ABC, Generic[Served]):
             raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             self._on_batch(process, decoded)
-            if (batch := (decoded.session, decoded.sequence)) > process.counted:
-                process.counted = batch
+            if (batch_id := (decoded.session, decoded.sequence)) > process.last_counted_batch:
+                process.last_counted_batch = batch_id
                 process.writes += sum(map(cmd.count_writes, decoded.operations))
-        accepted = command if process.feed is None else process.feed.accept(decoded, command)
-        if accepted is not None and len(process.commands) < COMMANDS_MAX:
-            process.commands.append(accepted)
-        self._pass_on(process)
+        to_forward = command if process.feed is None else process.feed.accept(decoded, command)
+        if to_forward is not None and len(process.commands) < COMMANDS_MAX:
+            process.commands.append(to_forward)
+        self._forward_queued(process)
         self._visit(process)
         self._node.engine.needs_replication = True  # a full step is not needed
 
     def _on_batch(self, process: Served, batch: cmd.Batch) -> None:
         """Called with each batch of a process, before it is sent to the leader."""
 
-    def _pass_on(self, process: Served) -> None:
+    def _forward_queued(self, process: Served) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
         if process.term_id is not None:  # its copy may come from a lost log
             return
@@ -337,39 +341,40 @@ class CopyFeed(ABC, Generic[Served]):
         if forwarding.alone and not forwarding.has_room(len(command)):
             batch = cmd.decode(command)
             if isinstance(batch, cmd.Batch):
-                others = [each for each in batch.operations if not each.stored_values()]
-                if len(others) < len(batch.operations):
-                    self._reported = None  # report the free space to the processes before they apply this batch
-                    return cmd.encode(replace_in(batch, operations=others))
+                without_values = [each for each in batch.operations if not each.stored_values()]
+                if len(without_values) < len(batch.operations):
+                    self._last_summary = None  # report the free space to the processes before they apply this batch
+                    return cmd.encode(replace_in(batch, operations=without_values))
         return command
 
     # -- messages to processes ----------------------------------------------------------------------------------------
 
     def _feed(self) -> None:
-        """Send the node's status, and the newly applied entries or their effects."""
+        """Send the node's status to the processes that are due, and the newly applied entries or their effects. A
+        process stays due, at the end of the queue, unless it has nothing left to send or receive."""
         self._report_status(self._node.engine.clock())
-        if self._node.store.table.due:  # after a crash, the watch history would begin at this revision
+        if self._node.store.table.due:  # once the table is written, a restart can't continue older watches
             self._report_progress_to_watches()
         work = 0
-        for key, process in list(self._due.items()):
+        for process_id, process in list(self._due.items()):
             feed = process.feed
             if work >= STEP_BYTES and not isinstance(feed, LogFeed):
                 self._node.engine.needs_replication = True  # those that were left out come first in the next step
                 continue
             if feed is not None:
-                work += self._attend_to(process, feed)
-            del self._due[key]
+                work += self._send_due(process, feed)
+            del self._due[process_id]
             is_idle = feed is None or (feed.is_idle and not process.commands and self._can_feed(process))
             if process.connection.dead or not is_idle:
-                self._due[key] = process
+                self._due[process_id] = process
         self._logs.end_step()
 
-    def _attend_to(self, process: Served, feed: Feed) -> int:
+    def _send_due(self, process: Served, feed: Feed) -> int:
         """Send a process what is due. Returns how much of `STEP_BYTES` that has used."""
         if process.term_id is not None and not process.is_refused:
             self._verify(process, feed)
         if process.commands:
-            self._pass_on(process)
+            self._forward_queued(process)
         if process.status is not None:
             self._send_status(process)
         return feed.send() if self._can_feed(process) else 0
@@ -402,16 +407,20 @@ class CopyFeed(ABC, Generic[Served]):
         engine = node.engine
         route = engine.forwarding.route()
         if route != self._route:
-            self._route = route
-            self._routes += 1
-            for process in self._processes.values():
-                process.commands.clear()  # processes resend unanswered commands when the route changes
+            self._change_route(route)
         peers = engine.peers.values()
-        links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state = engine.state
-        full = not engine.state.has_room()
+        disk_full = not state.has_room()
         out_of_memory = node.proposals.out_of_memory
-        conditions = (
+        summary = (  # a change in any of these is reported at once
+            self._route_changes,
+            state.role,
+            state.leader,
+            state.term,
+            sum([peer.connections for peer in peers]),
+            sum([peer.connected for peer in peers]),
+            node.machine.level,
+            disk_full,
             engine.forwarding.frees_room,
             node.read_only,
             node.feature_level.waits_for,
@@ -420,51 +429,68 @@ class CopyFeed(ABC, Generic[Served]):
             out_of_memory,
             node.proposals.largest_write,
         )
-        summary = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, conditions
+        # If this node hides expired keys ahead of the log, the full copies must hide them, too.
         expired = node.machine.hidden_by if node.reads.ahead else 0
-        has_changed = summary != self._reported
-        is_for_all = has_changed or now >= self._report_at
-        if not is_for_all and expired in (0, self._expired):
+        has_changed = summary != self._last_summary
+        is_for_all = has_changed or now >= self._next_report_at
+        if not is_for_all and expired in (0, self._last_expired):  # no further keys were hidden
             return
-        self._expired = expired
+        self._last_expired = expired
         if is_for_all:
-            self._reported = summary
-            self._report_at = now + STATUS_INTERVAL
+            self._last_summary = summary
+            self._next_report_at = now + STATUS_INTERVAL
+        self._make_room_if_alone()
+        report = self._new_report(now, disk_full, expired, out_of_memory)
+        self._queue_report(report, is_for_all=is_for_all, is_urgent=has_changed)
+
+    def _change_route(self, route: object) -> None:
+        """Record a new way to the leader. Queued commands are dropped, because the processes resend them."""
+        self._route = route
+        self._route_changes += 1
+        for process in self._processes.values():
+            process.commands.clear()
+
+    def _make_room_if_alone(self) -> None:
+        """On a node without peers, free disk space for a large value, if that is needed and possible."""
+        engine = self._node.engine
         if engine.forwarding.alone:
-            node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
-        report = self._new_report(now, full, expired, out_of_memory)
+            self._node.store.has_room(engine.state.options.max_value_bytes)  # frees space if it finds too little
+
+    def _queue_report(self, report: msg.NodeStatus, *, is_for_all: bool, is_urgent: bool) -> None:
+        """Queue a status report for all processes, or else only for those with a full copy."""
         # Only full copies hide expired keys, and they are always due.
         full_copies = (each for each in self._due.values() if isinstance(each.feed, LogFeed))
         recipients = self._processes.values() if is_for_all else [*full_copies]
         self._announce(report, recipients)
         for process in recipients:
             # A routine report can wait for the answer to a ping. That spreads the work for many idle processes.
-            if process.feed is not None and (has_changed or not process.sends_pings):
+            if process.feed is not None and (is_urgent or not process.sends_pings):
                 process.feed.report_progress()
                 self._visit(process)
 
     def _new_report(self, now: float, disk_full: bool, expired: int, out_of_memory: str | None) -> msg.NodeStatus:
+        """Return the node's status, with what a process needs to accept or refuse its own reads and writes."""
         node = self._node
         engine = node.engine
         level = node.feature_level
-        too_high = ""
-        final = False
+        level_refusal = ""
+        is_refusal_final = False
         if level.current < LEVEL:
-            needed = level.current + 1
-            too_high = level.why_not(needed)
-            final = level.refusal(needed) is not None
+            next_level = level.current + 1
+            level_refusal = level.why_not(next_level)
+            is_refusal_final = level.refusal(next_level) is not None
         # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
-        time = node.cluster_clock.now()
+        cluster_time = node.cluster_clock.now()
         status = self._reported_status()
         return msg.NodeStatus(
-            route=None if self._route is None else self._routes,
+            route=None if self._route is None else self._route_changes,
             status=status,
-            clock=time,
+            clock=cluster_time,
             at=now,
             fresh_as_of=fresh_as_of,
-            too_high=too_high,
-            final=final,
+            too_high=level_refusal,
+            final=is_refusal_final,
             disk_full=disk_full,
             expired=expired,
             frees_room=engine.forwarding.frees_room,
@@ -508,6 +534,7 @@ class CopyFeed(ABC, Generic[Served]):
     # -- requests, in worker threads ----------------------------------------------------------------------------------
 
     def _serve(self, process: Served, request: msg.Request) -> None:
+        """Answer a request in a worker thread, and have the node's thread send the reply."""
         try:
             reply = self._reply_to(request)
         except (ReplidictError, ValueError, OSError) as error:
@@ -541,9 +568,9 @@ class CopyFeed(ABC, Generic[Served]):
         self._workers.close()
         self._readers.close()
         for process in self._processes.values():
-            if isinstance(effects := process.feed, EffectFeed) and isinstance(failure, ClosedError):
-                effects.report_progress()  # the next node's history begins here
-                self._send_effects_now(process, effects)
+            if isinstance(feed := process.feed, EffectFeed) and isinstance(failure, ClosedError):
+                feed.report_progress()  # so that the process can resume from the latest revision
+                self._send_effects_now(process, feed)
             process.connection.close()
             self._end_feed(process)
         self._processes = {}

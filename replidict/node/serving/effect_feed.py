@@ -100,9 +100,9 @@ class EffectFeeds:
     def on_outcome(self, outcome: Outcome) -> None:
         """Pass an outcome on to the process that waits for it."""
         if outcome is not None:
-            name = outcome.nonce if isinstance(outcome, SessionOpened) else (outcome.session, outcome.sequence)
-            if (feed := self.of_outcome.get(name)) is not None:
-                feed.on_outcome(name, outcome)
+            command_id = outcome.nonce if isinstance(outcome, SessionOpened) else (outcome.session, outcome.sequence)
+            if (feed := self.of_outcome.get(command_id)) is not None:
+                feed.on_outcome(command_id, outcome)
 
     def on_changes(self, changes: Changes) -> None:
         """Tell the feeds of the leases, requests and deadlines that have changed."""
@@ -112,16 +112,16 @@ class EffectFeeds:
                 for feed in self.of_lease.get(int(name), ()):
                     feed.on_lease(int(name))
             elif kind == "series":
-                self.destroyed += data is None
+                self.destroyed += data is None  # a deleted row means that the series was destroyed
             elif kind == "lock" and name.startswith(TRANSACT_LOCK):
-                others = [each for each in self.transact_locks if each != name]
-                self._note_transact_locks([*others, name] if data else others)
+                other_locks = [each for each in self.transact_locks if each != name]
+                self._note_transact_locks([*other_locks, name] if data else other_locks)
         for request in changes.requests:
             for feed in self.of_request.get(request, ()):
                 feed.on_request(request)
         for key in changes.retimed:
-            copying = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
-            for feed in chain(self.of_pin.get(key, ()), *copying):
+            feeds_by_prefix = (feeds for prefix, feeds in self.of_prefix.items() if fx.is_under(key, (prefix,)))
+            for feed in chain(self.of_pin.get(key, ()), *feeds_by_prefix):
                 feed.on_retimed(key)
 
     def on_snapshot_installed(self) -> None:
@@ -153,15 +153,16 @@ class EffectFeed(Feed):
         self._watches: dict[int, Tap] = {}
         self._taps: dict[str | int, Tap] = {}  # of the copied keys, by prefix or by the number of the pin
         self._leases: set[int] = set()
-        self._requests: dict[int, str | None] = {}
-        self._sent: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
+        self._requests: dict[int, str | None] = {}  # requests for locks and jobs, each with its lock's name, if any
+        # The commands that have no outcome yet, each with the leases and requests that it opens.
+        self._awaited_commands: dict[tuple[int, int] | bytes, tuple[list[int], dict[int, str | None]]] = {}
         # What the next update must have.
         self._has_news = True
         self._has_changes = True  # whether the news is more than replies and the node's progress
-        self._needs_whole = True
+        self._needs_all_keys = True
         self._resume: msg.Resume | None = None
         self._new_prefixes: list[str] = []
-        self._owed_index = 0
+        self._owed_index = 0  # an update is due once this log index is applied
         self._changed_watches: dict[int, bool] = {}  # True for those that are not confirmed yet
         self._changed_leases: set[int] = set()
         self._changed_requests: dict[int, None] = {}
@@ -170,7 +171,7 @@ class EffectFeed(Feed):
         # What is being sent.
         self._update: Stream | None = None
         self._gatherings: deque[Gathering] = deque()
-        self._index = -1
+        self._sent_index = -1  # the log index of the last update
         self._copy_changed_at = 0  # the revision of the last update that had changes for the copy
         self._settings: list[bytes | None] = []
         self._queries = self._new_queries()
@@ -178,36 +179,36 @@ class EffectFeed(Feed):
 
     # -- messages from the process ------------------------------------------------------------------------------------
 
-    def subscribe(self, wanted: msg.Subscribe) -> None:
+    def subscribe(self, subscription: msg.Subscribe) -> None:
         """Add prefixes, pins, watches, leases and requests to the process's subscription."""
         history = self._node.history
         feeds = self._feeds
         history.follow()
-        self._copy(map(unpack_text, wanted.prefixes))
-        if self._index < 0 and wanted.resume is not None:
-            self._resume = wanted.resume
-        self.cancel(subscribed_numbers(wanted))
-        for number, encoded in wanted.pins:
-            key = canonical_key(encoded)
+        self._add_prefixes(map(unpack_text, subscription.prefixes))
+        if self._sent_index < 0 and subscription.resume is not None:
+            self._resume = subscription.resume
+        self.cancel(subscribed_numbers(subscription))
+        for number, encoded_key in subscription.pins:
+            key = canonical_key(encoded_key)
             self._pins[number] = key
             self._taps[number] = Tap(history, Interest(frozenset([key])), self._notify, history.newest, is_watch=False)
             self._changed_keys[key] = None
             _add(feeds.of_pin, key, self)
-        for each in wanted.watches:
-            keys = None if each.key is None else frozenset([canonical_key(each.key)])
-            interest = Interest(keys, None if each.prefix is None else unpack_text(each.prefix))
-            wake = partial(self._on_watch, each.number)
-            self._watches[each.number] = Tap(history, interest, wake, self._start_of(each), is_watch=True)
-            self._changed_watches[each.number] = True
-        self._follow(wanted.leases, dict(wanted.requests))
+        for watch in subscription.watches:
+            keys = None if watch.key is None else frozenset([canonical_key(watch.key)])
+            interest = Interest(keys, None if watch.prefix is None else unpack_text(watch.prefix))
+            wake = partial(self._on_watch, watch.number)
+            self._watches[watch.number] = Tap(history, interest, wake, self._start_of(watch), is_watch=True)
+            self._changed_watches[watch.number] = True
+        self._track(subscription.leases, dict(subscription.requests))
 
-    def _copy(self, prefixes: Iterable[str]) -> None:
+    def _add_prefixes(self, prefixes: Iterable[str]) -> None:
         """Add to the prefixes that the process copies. The next update has their keys."""
         history = self._node.history
-        added = sorted({*prefixes} - {*self._prefixes})
-        self._prefixes += (*added,)
-        self._new_prefixes += added
-        for prefix in added:
+        new_prefixes = sorted({*prefixes} - {*self._prefixes})
+        self._prefixes += (*new_prefixes,)
+        self._new_prefixes += new_prefixes
+        for prefix in new_prefixes:
             interest = Interest(prefix=prefix or None)
             self._taps[prefix] = Tap(history, interest, self._notify, history.newest, is_watch=False)
             _add(self._feeds.of_prefix, prefix, self)
@@ -218,21 +219,21 @@ class EffectFeed(Feed):
         history = self._node.history
         if watch.wanted is not None:  # a revision that this node has not reached may be from another cluster
             return watch.wanted if watch.after < watch.wanted <= history.newest else watch.after
-        is_copy_current = not self._needs_whole and watch.after >= self._copy_changed_at
+        is_copy_current = not self._needs_all_keys and watch.after >= self._copy_changed_at
         if is_copy_current and not any(tap.has_lost for tap in self._taps.values()):
             return max(watch.after, history.oldest)
         return watch.after
 
     @override
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
-        """Wait for the outcome of a command that the process has sent (rule 5). Returns what is to be sent to the
+        """Wait for the outcome of a command that the process has sent. Returns what is to be sent to the
         leader, if anything."""
-        name = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
+        command_id = command.nonce if isinstance(command, cmd.OpenSession) else (command.session, command.sequence)
         leases, requests = cmd.opened_by(() if isinstance(command, cmd.OpenSession) else command.operations)
-        if len(self._sent) + len(self._outcomes) >= PENDING_MAX:
-            raise WireError("protocol", "it sends writes without waiting for the answers")
-        self._sent.setdefault(name, (leases, dict(requests)))
-        self._feeds.of_outcome[name] = self
+        if len(self._awaited_commands) + len(self._outcomes) >= PENDING_MAX:
+            raise WireError("protocol", f"it sends over {PENDING_MAX:,} batches without waiting for the answers")
+        self._awaited_commands.setdefault(command_id, (leases, dict(requests)))
+        self._feeds.of_outcome[command_id] = self
         return encoded
 
     def ask(self, message: msg.AskQuery) -> None:
@@ -247,7 +248,7 @@ class EffectFeed(Feed):
             return False
         if (answer := self._queries.look_up(message)) is None:
             return False
-        self._index = self._machine.applied_index
+        self._sent_index = self._machine.applied_index
         self._send([answer, self._progress(is_whole=False)])
         return True
 
@@ -281,37 +282,37 @@ class EffectFeed(Feed):
             _discard(feeds.of_lease, lease, self)
         for request in self._requests:
             _discard(feeds.of_request, request, self)
-        for name in self._sent:
-            if feeds.of_outcome.get(name) is self:  # otherwise the process has sent it again on a newer connection
-                del feeds.of_outcome[name]
+        for command_id in self._awaited_commands:
+            if feeds.of_outcome.get(command_id) is self:  # otherwise it was resent on a newer connection
+                del feeds.of_outcome[command_id]
 
     # -- news ---------------------------------------------------------------------------------------------------------
 
     @override
     def report_progress(self, index: int = 0) -> None:
         self._owed_index = max(self._owed_index, index, self._machine.applied_index)
-        self._has_news = self._has_news or self._machine.applied_index > self._index
+        self._has_news = self._has_news or self._machine.applied_index > self._sent_index
 
     @property
     def has_watches(self) -> bool:
         """Whether the process watches anything."""
         return bool(self._watches)
 
-    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+    def on_outcome(self, command_id: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
         """Report the outcome of a command, and follow the leases and requests that it has made."""
         if isinstance(outcome, SessionOpened):
             self._outcomes.append(fx.SessionOutcome(outcome.nonce, outcome.session))
         else:
             results = outcome.results
-            shown = results.name if isinstance(results, Refusal) else results
-            self._outcomes.append(fx.BatchOutcome(outcome.session, outcome.sequence, shown))
+            sent_results = results.name if isinstance(results, Refusal) else results
+            self._outcomes.append(fx.BatchOutcome(outcome.session, outcome.sequence, sent_results))
             if results is Refusal.GAP:  # another copy of the batch may still be on its way
                 self._notify()
                 return
-        del self._feeds.of_outcome[name]
-        leases, requests = self._sent.pop(name)
+        del self._feeds.of_outcome[command_id]
+        leases, requests = self._awaited_commands.pop(command_id)
         if leases or requests:
-            self._follow(leases, requests)
+            self._track(leases, requests)
         else:
             self._has_news = True
             self._wake()
@@ -331,12 +332,12 @@ class EffectFeed(Feed):
         self._changed_keys[key] = None
         if len(self._changed_keys) > RETIMED_MAX:
             self._changed_keys = {}
-            self._needs_whole = True
+            self._needs_all_keys = True
         self._notify()
 
     def begin_again(self) -> None:
         """Send all keys, leases and requests with the next update."""
-        self._needs_whole = True
+        self._needs_all_keys = True
         self._notify()
 
     @override
@@ -354,7 +355,7 @@ class EffectFeed(Feed):
         self._has_changes = True
         self._wake()
 
-    def _follow(self, leases: list[int], requests: dict[int, str | None]) -> None:
+    def _track(self, leases: list[int], requests: dict[int, str | None]) -> None:
         self._changed_leases.update(leases)
         self._changed_requests |= dict.fromkeys(requests)
         self._requests |= requests
@@ -404,28 +405,28 @@ class EffectFeed(Feed):
     @property
     def waits_for_entries(self) -> bool:
         """Whether `send` may have work when more entries are applied, although `wake` is not called."""
-        return self._owed_index > self._index or bool(self._queries.answers)
+        return self._owed_index > self._sent_index or bool(self._queries.answers)
 
     @property
     def _needs_update(self) -> bool:
-        is_owed = self._machine.applied_index >= self._owed_index > self._index
+        is_owed = self._machine.applied_index >= self._owed_index > self._sent_index
         return self._has_news or is_owed or bool(self._queries.due())
 
     def _send_chunk(self, stream: Stream) -> tuple[Stream | None, int]:
         """Send the next effects of a stream. Returns the stream, or None if it has ended, and the amount of work."""
         chunk = list[fx.Effect]()
         size = 0
-        rest = None
+        unfinished_stream = None
         for effect in stream:
-            size += chunks.CHUNK_BYTES if effect is None else effect_bytes(effect)
+            size += chunks.CHUNK_BYTES if effect is None else effect_bytes(effect)  # None ends this step's work
             if effect is not None:
                 chunk.append(effect)
             if size >= chunks.CHUNK_BYTES:
-                rest = stream
+                unfinished_stream = stream
                 break
         if chunk:
             self._send(chunk)
-        return rest, size
+        return unfinished_stream, size
 
     def _send(self, effects: list[fx.Effect]) -> None:
         self._connection.send(msg.encode(msg.Effects(fx.encode_effects(effects))))
@@ -440,7 +441,7 @@ class EffectFeed(Feed):
         replies = [*self._outcomes, *self._queries.take_answers(), self._progress(is_whole)]
         self._outcomes = []
         self._has_news = False
-        self._index = self._machine.applied_index
+        self._sent_index = self._machine.applied_index
         return chain(*changes, replies)
 
     def _take_changes(self) -> tuple[list[Iterable[fx.Effect | None]], bool]:
@@ -465,24 +466,24 @@ class EffectFeed(Feed):
     def _take_batches(self, taps: Iterable[Tap]) -> list[Sequence[KeyChange]] | None:
         """Take the batches of changes that are new for these taps. Returns None if some were dropped."""
         history = self._node.history
-        taken = [tap.take() for tap in taps if tap.first is not None]
-        firsts = [numbers.start for numbers in taken if numbers is not None]
-        if len(firsts) < len(taken):
+        batch_ranges = [tap.take() for tap in taps if tap.first is not None]
+        starts = [batch_range.start for batch_range in batch_ranges if batch_range is not None]
+        if len(starts) < len(batch_ranges):
             return None
-        return [*map(history.batch, range(min(firsts, default=history.end), history.end))]
+        return [*map(history.batch, range(min(starts, default=history.end), history.end))]
 
     def _keys_of_update(self) -> tuple[list[Stream], bool]:
         """Return what an update says about the copied keys, and whether that replaces the copy."""
         batches = self._take_batches(self._taps.values())
-        if self._needs_whole or batches != [] or self._new_prefixes:
+        if self._needs_all_keys or batches != [] or self._new_prefixes:
             self._copy_changed_at = self._machine.revision
-        if self._needs_whole or batches is None:
-            self._needs_whole = False
+        if self._needs_all_keys or batches is None:  # None means that the history has dropped changes
+            self._needs_all_keys = False
             self._new_prefixes = [*self._prefixes]
             self._changed_keys = dict.fromkeys(self._pins.values())
             self._changed_leases |= self._leases
             self._changed_requests |= dict.fromkeys(self._requests)
-            changes = self._changes_while_away()
+            changes = self._missed_changes()
         else:
             changes = self._changes_of_copy(batches)
         streams = [] if changes is None else [changes]
@@ -494,7 +495,7 @@ class EffectFeed(Feed):
             streams += gathering.wait(), self._rows(gathering.take())
         return streams, changes is None
 
-    def _changes_while_away(self) -> Stream | None:
+    def _missed_changes(self) -> Stream | None:
         """Return the changes that a reconnected process has missed, or None if it needs all its keys again."""
         resume = self._resume
         self._resume = None
@@ -502,9 +503,9 @@ class EffectFeed(Feed):
         machine = self._machine
         if resume is None or not history.oldest <= resume.revision <= machine.revision:
             return None
-        resumed = {*resume.prefixes}
-        kept_prefixes = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in resumed)
-        if not kept_prefixes or len(kept_prefixes) != len(resumed):
+        resumed_prefixes = {*resume.prefixes}
+        kept_prefixes = tuple(prefix for prefix in self._prefixes if pack_text(prefix) in resumed_prefixes)
+        if not kept_prefixes or len(kept_prefixes) != len(resumed_prefixes):
             return None
         retimed = self._node.deadline_history.since(resume.index)
         if retimed is None:
@@ -512,12 +513,12 @@ class EffectFeed(Feed):
         leased = _leased_keys(machine)
         if leased is None:
             return None
-        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in resumed]
+        self._new_prefixes = [prefix for prefix in self._prefixes if pack_text(prefix) not in resumed_prefixes]
 
         # A key can get a new deadline without being written. The process already has the values of such keys.
         items = (machine.items.get(key) for key in paced([*retimed, *leased]) if fx.is_under(key, kept_prefixes))
-        unwritten = [item for item in items if item is not None and item.revision <= resume.revision]
-        deadlines = map(_without_value, self._rows(unwritten))
+        unchanged_items = [item for item in items if item is not None and item.revision <= resume.revision]
+        deadlines = map(_without_value, self._rows(unchanged_items))
 
         first_missed = history.find(resume.revision)
         batches = [history.batch(number) for number in range(first_missed, history.end)]
@@ -547,14 +548,14 @@ class EffectFeed(Feed):
         """
         for item in items:
             coordination = self._machine.coordination
-            expiring = coordination.leases.expiring.get(item.position)
-            deadline = None if expiring is None else coordination.clock.keys.get(item.position)
-            lease = None if expiring is None else expiring.lease
-            shown = None if lease is None else self._lease_of_row(lease)
+            expiry = coordination.leases.expiring.get(item.position)
+            deadline = None if expiry is None else coordination.clock.keys.get(item.position)
+            lease = None if expiry is None else expiry.lease
+            lease_number = None if lease is None else self._lease_of_row(lease)
             if lease is not None and lease not in self._leases:
                 yield self._lease_state(lease)
-            wall_ms = 0 if expiring is None else expiring.wall_ms
-            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, shown, None, wall_ms)
+            wall_ms = 0 if expiry is None else expiry.wall_ms
+            yield fx.Row(item.key, item.value, item.revision, item.position, deadline, lease_number, None, wall_ms)
 
     def _events(self, watches: dict[int, bool]) -> list[Stream]:
         """Return a stream of events for each watch. `watches` maps a watch's number to whether the watch is new.
@@ -562,35 +563,35 @@ class EffectFeed(Feed):
         The streams run later, when the history may have moved on. So the batches are collected now, in one list.
         """
         history = self._node.history
-        taken = []
+        readings = []
         for number in watches:
             tap = self._watches[number]
             after = tap.revision  # `take` advances it
             batch_numbers = range(0) if tap.first is None else tap.take()  # None if changes were dropped
-            taken.append((number, tap, after, batch_numbers))
-        first = min((numbers.start for *_, numbers in taken if numbers), default=history.end)
-        batches = [(history.batch(at), history.index_of(at)) for at in range(first, history.end)]
-        oldest = history.oldest
+            readings.append((number, tap, after, batch_numbers))
+        first_batch = min((numbers.start for *_, numbers in readings if numbers), default=history.end)
+        batches = [(history.batch(at), history.index_of(at)) for at in range(first_batch, history.end)]
+        oldest_revision = history.oldest
 
-        def events(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
+        def events_of_watch(number: int, tap: Tap, after: int, batch_numbers: range | None) -> Stream:
             if batch_numbers is None:
-                yield fx.Watching(number, oldest)
+                yield fx.Watching(number, oldest_revision)  # tells the watch that it has missed changes
                 return
             if watches[number]:
-                yield fx.Watching(number, None)
-            own_batches = [batches[at - first] for at in batch_numbers]
-            for _, index in own_batches:
-                while index is not None and index.sort_next_block():
+                yield fx.Watching(number, None)  # confirms a new watch
+            new_batches = [batches[at - first_batch] for at in batch_numbers]
+            for _, key_index in new_batches:
+                while key_index is not None and key_index.sort_next_block():  # sorts one block per step
                     yield None
             candidates = (
-                batch if index is None else map(batch.__getitem__, index.offsets(tap.interest))
-                for batch, index in own_batches
+                batch if key_index is None else map(batch.__getitem__, key_index.offsets(tap.interest))
+                for batch, key_index in new_batches
             )
             for change in search_changes(candidates, self._readable(tap.interest.covers)):
                 if change is None or change.revision > after:
                     yield _event(change, number)
 
-        return [events(*each) for each in taken]
+        return [events_of_watch(*each) for each in readings]
 
     def _lease_states(self) -> list[fx.LeaseState]:
         leases = self._changed_leases
@@ -609,12 +610,13 @@ class EffectFeed(Feed):
         return fx.LeaseState(lease, deadline)
 
     def _standings(self) -> Iterator[fx.Standing]:
-        """Describe the requests that have changed, and follow them for as long as they exist."""
+        """Yield the state of each changed request for a lock or job, and follow it for as long as it is granted or
+        waiting."""
         requests = self._changed_requests
         self._changed_requests = {}
         for request in requests:
             standing = self._standing(request, self._requests[request])
-            if standing.token is None and not standing.waits:
+            if standing.token is None and not standing.waits:  # it has ended
                 del self._requests[request]
                 _discard(self._feeds.of_request, request, self)
             else:
@@ -671,9 +673,9 @@ class EffectFeed(Feed):
         return standing_in(self._machine, request, lock_name)
 
 
-def subscribed_numbers(wanted: msg.Subscribe) -> list[int]:
+def subscribed_numbers(subscription: msg.Subscribe) -> list[int]:
     """Return the numbers of the pins and watches in a subscription."""
-    return [number for number, _ in wanted.pins] + [watch.number for watch in wanted.watches]
+    return [number for number, _ in subscription.pins] + [watch.number for watch in subscription.watches]
 
 
 def _without_value(effect: fx.Effect | None) -> fx.Effect | None:

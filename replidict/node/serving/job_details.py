@@ -18,7 +18,7 @@ def details_of(job: JobRecord, now: int) -> JobDetails:
 def importing(key: object, job: JobDetails) -> cmd.ImportJob:
     """Return the write that makes a job of this key. A running job waits again, because its worker stays behind."""
     if not isinstance(key, str) or not is_numbered(key):
-        raise ValueError(f"{brief(key)} is not the key of a job: a prefix and {DIGITS} digits")
+        raise ValueError(f"{brief(key)} is not the key of a job, which is a queue's prefix followed by {DIGITS} digits")
     rest_ms = milliseconds(job.delay) if job.delay else 0
     failed = job.state == "failed"
     prefix = key[:-DIGITS]

@@ -48,26 +48,26 @@ class LogFeeds:
         """False once this step has copied the state. A second copy would hold up writes."""
         self.catching_up: dict[LogFeed, int] = {}
         """The feeds whose processes have not applied the state that they were sent, each with that state's index."""
-        self._entries = 0, 0, b""  # the last `Entries` message: first index, last index, body
+        self._cached_message = 0, 0, b""  # the last `Entries` message: first index, last index, body
 
     def entries_from(self, first: int) -> tuple[int, bytes]:
         """Return the last index and the body of a message with the entries from `first` on. The last message is cached,
         because other processes usually need the same one."""
         applied = self.node.engine.state.last_applied
-        if self._entries[0] != first or self._entries[1] < applied:
+        if self._cached_message[0] != first or self._cached_message[1] < applied:
             entries = self.node.store.log.entries_from(first, CHUNK_BYTES, applied)
             body = msg.encode(msg.Entries(first, [entry.command for entry in entries]))
-            self._entries = first, first + len(entries) - 1, body
-        return self._entries[1:]
+            self._cached_message = first, first + len(entries) - 1, body
+        return self._cached_message[1:]
 
     def end_step(self) -> None:
-        """Keep the log entries that a process still needs to catch up after it was sent the whole state (rule 1)."""
+        """Keep the log entries that a process still needs to catch up after it was sent the whole state."""
         self.may_copy_state = True
         store = self.node.store
-        excess = store.log.bytes - LOG_RETAIN_BYTES
-        wanted = [feed.sent for feed in self.catching_up if excess <= CATCH_UP * feed.state_bytes]
-        if wanted:
-            store.wanted_after[self._kind] = min(wanted)
+        excess_bytes = store.log.bytes - LOG_RETAIN_BYTES
+        sent_indexes = [feed.sent for feed in self.catching_up if excess_bytes <= CATCH_UP * feed.state_bytes]
+        if sent_indexes:
+            store.wanted_after[self._kind] = min(sent_indexes)
         else:
             store.wanted_after.pop(self._kind, None)
 
@@ -77,17 +77,17 @@ class LogFeed(Feed):
 
     is_idle = False
 
-    def __init__(self, feeds: LogFeeds, connection: FrameConnection, release: Release, copied: int) -> None:
-        """`copied` is the index of the last entry in the process's copy, or -1 if it has none."""
+    def __init__(self, feeds: LogFeeds, connection: FrameConnection, release: Release, copied_index: int) -> None:
+        """`copied_index` is the index of the last entry in the process's copy, or -1 if it has none."""
         self._feeds = feeds
         self._node = feeds.node
         self._connection = connection
         self._release = release
-        self.sent = copied
+        self.sent = copied_index
         """The index of the last entry sent to the process."""
         self.state_bytes = 0
         """The size of the rows of the state that was last sent."""
-        self._state_steps: Iterator[bool] | None = None  # set while the state is being sent
+        self._state_sender: Iterator[bool] | None = None  # set while the state is being sent
         self._applied = 0
 
     @override
@@ -100,7 +100,7 @@ class LogFeed(Feed):
 
     @override
     def end(self) -> None:
-        self._state_steps = None
+        self._state_sender = None
         self._feeds.catching_up.pop(self, None)
 
     @override
@@ -117,14 +117,14 @@ class LogFeed(Feed):
         engine = self._node.engine
         connection = self._connection
         applied = engine.state.last_applied
-        while self._state_steps is not None or self.sent < applied:
+        while self._state_sender is not None or self.sent < applied:
             if connection.full or connection.dead:
                 return False
-            if self._state_steps is not None:
-                if next(self._state_steps, False):
+            if self._state_sender is not None:
+                if next(self._state_sender, False):  # sends one chunk, and is true if more follow
                     engine.needs_full_step = True
                     return False
-                self._state_steps = None
+                self._state_sender = None
             elif self._release.level < engine.machine.level:  # the level has risen since the process was accepted
                 connection.send(msg.encode(msg.AttachRefused(too_old(self._release))))
                 self.sent = applied
@@ -134,7 +134,7 @@ class LogFeed(Feed):
             elif self._feeds.may_copy_state:
                 self._feeds.may_copy_state = False
                 self._begin_state()
-            else:
+            else:  # this step has already copied the state for another process
                 engine.needs_full_step = True
                 return False
         return True
@@ -145,7 +145,7 @@ class LogFeed(Feed):
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, {})
         items = map(itemgetter(1), machine.pairs())
-        self._state_steps = self._send_state(header, machine.system_rows.pairs(), items)
+        self._state_sender = self._send_state(header, machine.system_rows.pairs(), items)
         self.sent = applied
         self._feeds.catching_up[self] = applied
         self.state_bytes = 0
@@ -153,7 +153,7 @@ class LogFeed(Feed):
     def _send_state(
         self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]], items: Iterator[Item]
     ) -> Iterator[bool]:
-        """Send a state, and yield True after each chunk of work (rule 2)."""
+        """Send a state, and yield True after each chunk, so that the node can handle writes in between."""
         yield from self._send_header(header, system_rows)
         while part := self._next_rows(items):
             self._connection.send(msg.encode(msg.Rows(part, last=False)))
@@ -179,17 +179,17 @@ class LogFeed(Feed):
     def _send_header(self, header: msg.StateHeader, system_rows: Iterator[tuple[str, bytes]]) -> Iterator[bool]:
         """Send the header with the system rows. There is a row for each ttl, so they are encoded a chunk at a time."""
         encoded = bytearray()
-        count = 0
-        for number, part in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
-            if number == 1:  # this will take long, so send a preliminary header that keeps the process waiting
+        row_count = 0
+        for chunk_number, rows in enumerate(in_parts(system_rows, lambda _: ROW_BYTES, CHUNK_BYTES)):
+            if chunk_number == 1:  # this will take long, so send a preliminary header that keeps the process waiting
                 self._connection.send(msg.encode(header))
-            if number:
+            if chunk_number:
                 self.state_bytes += CHUNK_BYTES
                 yield True
-            encoded += b"".join(map(msg.encode, chain.from_iterable(part)))
-            count += len(part)
-        kept = msgspec.Raw(MAP_32 + count.to_bytes(4) + encoded)
-        self._connection.send(msg.encode(msgspec.structs.replace(header, kept=kept)))
+            encoded += b"".join(map(msg.encode, chain.from_iterable(rows)))
+            row_count += len(rows)
+        encoded_map = msgspec.Raw(MAP_32 + row_count.to_bytes(4) + encoded)  # a MessagePack map of all rows
+        self._connection.send(msg.encode(msgspec.structs.replace(header, kept=encoded_map)))
 
 
 def too_old(release: Release) -> str:

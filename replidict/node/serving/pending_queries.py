@@ -57,10 +57,10 @@ class PendingQueries:
         self._gatherings = gatherings
         self._wake = wake
         self._reads: dict[int, Read] = {}
-        self._quick: dict[int, Query] = {}
+        self._quick_queries: dict[int, Query] = {}
         self._scans: dict[int, Query] = {}
-        self._scanning: int | None = None
-        self._is_working = False
+        self._current_scan: int | None = None
+        self._is_worker_busy = False
         self._has_ended = False
         self.answers: dict[int, tuple[int, fx.Answer]] = {}
         """The finished answers, each with the index from which on it may be sent."""
@@ -68,16 +68,16 @@ class PendingQueries:
         """The rest of the current scan, which the owner sends."""
 
     def ask(self, message: msg.AskQuery) -> None:
-        """Accept a query."""
+        """Accept a query. A linearizable one may first have to wait until a leader confirms this node's copy."""
         number = message.number
         query = decode_query(message.query)
-        if len(self._reads) + len(self._quick) + len(self._scans) + len(self.answers) >= PENDING_MAX:
-            raise WireError("protocol", "it sends queries without waiting for the answers")
+        if len(self._reads) + len(self._quick_queries) + len(self._scans) + len(self.answers) >= PENDING_MAX:
+            raise WireError("protocol", f"it sends over {PENDING_MAX:,} queries without waiting for the answers")
         if not message.linearizable or self._is_current():
             self._queue(number, query)
             return
 
-        def confirmed() -> None:
+        def on_confirmed() -> None:
             if self._reads.pop(number, None) is None:
                 return
             if read.error is None:
@@ -85,7 +85,7 @@ class PendingQueries:
             else:
                 self._finish(fx.Answer(number, error=pack(read.error)))
 
-        read = Read(confirmed, applied=True)
+        read = Read(on_confirmed, applied=True)
         self._reads[number] = read
         try:
             self._node.reads.submit(read)
@@ -112,10 +112,10 @@ class PendingQueries:
         """Forget a query, if there is one with this number."""
         if (read := self._reads.pop(number, None)) is not None:
             read.abandoned = True
-        for table in (self._quick, self._scans, self.answers):
+        for table in (self._quick_queries, self._scans, self.answers):
             table.pop(number, None)
-        if number == self._scanning:
-            self._scanning = None
+        if number == self._current_scan:
+            self._current_scan = None
             self.pages = None
 
     def end(self) -> None:
@@ -123,26 +123,26 @@ class PendingQueries:
         self._has_ended = True
         for number in [*self._reads, *self._scans]:
             self.cancel(number)
-        self._scanning = None
+        self._current_scan = None
         self.pages = None
 
     def due(self) -> list[int]:
         """Return the numbers of the queries that the next update will answer."""
-        return [*self._quick, *self._ready()] if self.answers else [*self._quick]
+        return [*self._quick_queries, *self._ready()] if self.answers else [*self._quick_queries]
 
     def take_answers(self) -> list[fx.Effect]:
         """Return the answers for an update, and forget their queries."""
-        taken: list[fx.Effect] = [self.answers.pop(number)[1] for number in self._ready()] if self.answers else []
-        for number, query in self._quick.items():
-            taken += _split(self._answer(number, query))
-        self._quick.clear()
-        return taken
+        effects: list[fx.Effect] = [self.answers.pop(number)[1] for number in self._ready()] if self.answers else []
+        for number, query in self._quick_queries.items():
+            effects += _split(self._answer(number, query))
+        self._quick_queries.clear()
+        return effects
 
     def _ready(self) -> list[int]:
         """Return the numbers of the answers whose log index is applied. Without a leader, no answer waits for that."""
         applied = self._machine.applied_index
-        waits = self._node.engine.state.leader is not None
-        return [number for number, (index, _) in self.answers.items() if index <= applied or not waits]
+        has_leader = self._node.engine.state.leader is not None
+        return [number for number, (index, _) in self.answers.items() if index <= applied or not has_leader]
 
     def _queue(self, number: int, query: Query) -> None:
         """Check a query, and queue it for the next update or as a scan."""
@@ -152,7 +152,7 @@ class PendingQueries:
             self._finish(self._failed(number, error))
             return
         if is_quick(self._machine, query):
-            self._quick[number] = query
+            self._quick_queries[number] = query
         else:
             self._scans[number] = query
         self._wake()
@@ -173,14 +173,14 @@ class PendingQueries:
     @property
     def can_scan(self) -> bool:
         """Whether a scan is waiting, and may begin."""
-        return bool(self._scans) and self._scanning is None and not self._is_working and not self._gatherings
+        return bool(self._scans) and self._current_scan is None and not self._is_worker_busy and not self._gatherings
 
     def begin_scan(self) -> None:
         """Begin the oldest scan. A full listing is gathered over several steps. Any other scan is answered at once if
         the dict is small, and otherwise by a worker thread."""
         machine = self._machine
         number = next(iter(self._scans))
-        self._scanning = number
+        self._current_scan = number
         query = self._scans.pop(number)
         if isinstance(query, Pairs) and query.limit is None:
             after = None if query.after is None else unpack_text(query.after)
@@ -192,19 +192,19 @@ class PendingQueries:
         elif len(machine.items) <= chunks.SEARCH_AT_ONCE:
             self._on_scanned(self._answer(number, query))
         else:
-            self._is_working = self._workers.put((id(self), number), partial(self._work, number, query))
-            if not self._is_working:
+            self._is_worker_busy = self._workers.put((id(self), number), partial(self._scan_in_worker, number, query))
+            if not self._is_worker_busy:
                 self._on_scanned(fx.Answer(number, error=pack(ReplidictError(NO_THREAD))))
 
-    def _work(self, number: int, query: Query) -> None:
+    def _scan_in_worker(self, number: int, query: Query) -> None:
         """Answer a query in a worker thread."""
         answer = self._answer(number, query)
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
             self._node.call(partial(self._on_scanned, answer))
 
     def _on_scanned(self, answer: fx.Answer) -> None:
-        self._is_working = False
-        if answer.number == self._scanning:
+        self._is_worker_busy = False
+        if answer.number == self._current_scan:
             # If expired keys are hidden, the answer waits for the next entry, which removes them.
             index = self._machine.applied_index + bool(self._machine.hidden)
             self.pages = self._paged(replace(answer, rows=[]), answer.rows, index)
@@ -215,7 +215,7 @@ class PendingQueries:
         """Yield the rows of an answer. Then leave the answer to the next update."""
         for part in in_parts(rows, effect_bytes, chunks.CHUNK_BYTES):
             yield fx.Page(answer.number, part)
-        self._scanning = None
+        self._current_scan = None
         self._finish(answer, index)
 
     def _finish(self, answer: fx.Answer, index: int = 0) -> None:

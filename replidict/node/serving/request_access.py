@@ -105,17 +105,17 @@ def check_request(access: Access, request: msg.Request, options: Options) -> Non
     """Raise `AccessDenied` if a token may not make this request, `EncodingError` if a key or value is invalid or too
     large, and `ValueError` if the entries are too large together."""
     _check_fields(request, options)
-    declared = TOUCHES.get(type(request), _only_trusted(f"use the request {type(request).__name__}"))
+    touches_of = TOUCHES.get(type(request), _only_trusted(f"use the request {type(request).__name__}"))
     try:
-        access.check(*declared(request))
+        access.check(*touches_of(request))
     except Malformed as error:
         raise EncodingError(f"this is not an encoded key: {error}") from None
 
 
-def _check_fields(holder: msgspec.Struct, options: Options) -> None:
+def _check_fields(struct: msgspec.Struct, options: Options) -> None:
     """Check the fields of a request, or of one of its entries. Whatever is not a value has the limit of a key."""
-    for field in holder.__struct_fields__:
-        content = getattr(holder, field)
+    for field in struct.__struct_fields__:
+        content = getattr(struct, field)
         if field == "entries":
             entries = _decode_entries(content)
             if len(entries) > 1 and len(content) > ENTRIES_BYTES:
@@ -124,7 +124,7 @@ def _check_fields(holder: msgspec.Struct, options: Options) -> None:
                 _check_fields(entry, options)
         elif isinstance(content, bytes | str):
             option = "max_value_bytes" if field == "value" else "max_key_bytes"
-            if len(content) > (most := getattr(options, option)):
-                raise EncodingError(f"a {field} of {len(content)} bytes is larger than Options({option}={most})")
+            if len(content) > (limit := getattr(options, option)):
+                raise EncodingError(f"a {field} of {len(content)} bytes is larger than Options({option}={limit})")
             if field == "value" and isinstance(content, bytes) and not is_value(content):
-                raise EncodingError("these bytes are not a value")
+                raise EncodingError("these bytes are not a value: they are neither MessagePack nor from a custom codec")

@@ -82,53 +82,54 @@ CHECK_INTERVAL = 1.0
 """How often a watch without changes checks that its client is still connected, and sends it the current revision, in
 seconds."""
 
-Plain = Callable[[bytes, bytes | None], bytes | None]
+Reencode = Callable[[bytes, bytes | None], bytes | None]
 
 
 def changes_for(
     request: WatchRequest,
     node: DictCopy,
-    waits: Callable[[], bool],
-    plain: Plain,
+    is_listening: Callable[[], bool],
+    reencode: Reencode,
     only: Callable[[Hashable], bool] | None,
     warning: str,
 ) -> Generator[EventsAnswer]:
-    """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
+    """Yield the changes that a client is watching, until `is_listening` returns False (the client has stopped
+    listening).
 
-    `plain` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
-    revision, so that it can resume from that revision on another node. `only` is as in `Interest`. The `warning`
-    goes into the first answer.
+    `reencode` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
+    revision, so that it can resume from that revision on another node. `only` limits the keys to those for which it
+    returns True. The `warning` goes into the first answer.
     """
     history = node.history
-    woken = SimpleQueue[None]()
-    key = None if request.key is None else frozenset((canonical_key(request.key),))
-    if key is not None and request.prefix is not None:
+    wakeups = SimpleQueue[None]()
+    keys = None if request.key is None else frozenset((canonical_key(request.key),))
+    if keys is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
     sent_revision = history.newest if request.after is None else request.after
     after = sent_revision
-    cursor = Cursor(history, Interest(key, request.prefix, only=only), lambda: woken.put(None), sent_revision)
-    reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
+    cursor = Cursor(history, Interest(keys, request.prefix, only=only), lambda: wakeups.put(None), sent_revision)
+    lower_revision: list[int] = []  # gets the cluster's revision if that is lower than the client's
 
-    def on_ahead() -> None:
-        reached.append(node.machine.revision)
-        woken.put(None)
+    def on_client_ahead() -> None:
+        lower_revision.append(node.machine.revision)
+        wakeups.put(None)
 
-    confirming = None
-    if after > node.machine.revision:  # this node may just be lagging behind
-        confirming = confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
+    confirming_read = None
+    if after > node.machine.revision:  # this node may just be lagging behind, so ask the leader
+        confirming_read = confirm(node.reads, lambda: after > node.machine.revision, on_client_ahead)
     try:
         yield EventsAnswer(request.id, sent_revision, True, [], warning)
         check_at = clock() + CHECK_INTERVAL
-        while node.failure is None and waits():
-            if reached:
-                raise from_elsewhere(after, reached[0], history)
-            if (found := cursor.read()) is not None:
-                yield from _parts(request.id, found, plain)
-                cursor.passed(found)
-                sent_revision = found.revision
+        while node.failure is None and is_listening():
+            if lower_revision:
+                raise from_elsewhere(after, lower_revision[0], history)
+            if (batch := cursor.read()) is not None:
+                yield from _split_into_answers(request.id, batch, reencode)
+                cursor.passed(batch)
+                sent_revision = batch.revision
                 continue
             with suppress(Empty):
-                woken.get(timeout=max(check_at - clock(), 0.0))
+                wakeups.get(timeout=max(check_at - clock(), 0.0))
             if clock() >= check_at:
                 check_at = clock() + CHECK_INTERVAL
                 if cursor.read() is None and cursor.revision > sent_revision:
@@ -136,25 +137,25 @@ def changes_for(
                     yield EventsAnswer(request.id, sent_revision, True, [])
     finally:
         cursor.close()
-        if confirming is not None:
-            confirming.abandoned = True  # otherwise such reads would pile up while there is no leader
+        if confirming_read is not None:
+            confirming_read.abandoned = True  # otherwise such reads would pile up while there is no leader
 
 
-def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
-    """Split changes into answers of about `PART_BYTES`. `number` is the request's id."""
+def _split_into_answers(request_id: int, batch: Found, reencode: Reencode) -> Generator[EventsAnswer]:
+    """Split changes into answers of about `PART_BYTES`."""
     events: list[EncodedEvent] = []
     size = 0
-    for change in found.changes:
+    for change in batch.changes:
         key = change.key
-        event = EncodedEvent(change.kind, key, plain(key, change.value), plain(key, change.previous))
+        event = EncodedEvent(change.kind, key, reencode(key, change.value), reencode(key, change.previous))
         length = len(key) + len(event.value or b"") + len(event.previous or b"")
         if events and size + length > PART_BYTES:
-            yield EventsAnswer(number, found.revision, False, events)
+            yield EventsAnswer(request_id, batch.revision, False, events)
             events = []
             size = 0
         events.append(event)
         size += length
-    yield EventsAnswer(number, found.revision, True, events)
+    yield EventsAnswer(request_id, batch.revision, True, events)
 
 
 # -- request handler --------------------------------------------------------------------------------------------------
@@ -205,8 +206,8 @@ T = TypeVar("T")
 
 def remove_unsent_backups(directory: Path) -> None:
     """Remove what an earlier process has left, if it was killed during a backup."""
-    for left in directory.glob(f"{ASKED}*"):
-        remove(left)
+    for file in directory.glob(f"{ASKED}*"):
+        remove(file)
 
 
 class _Call(NamedTuple):
@@ -219,13 +220,13 @@ class _Call(NamedTuple):
     pools: dict[msg.Pool, Workers]
 
     @property
-    def left(self) -> float:
+    def seconds_left(self) -> float:
         return max(self.deadline - clock(), 0.0)
 
     def allows(self, touch: Touch) -> bool:
         return self.token is None or self.token.access.allows(touch)
 
-    def only(self, prefix: str) -> tuple[str, ...] | None:
+    def readable_prefixes(self, prefix: str) -> tuple[str, ...] | None:
         """Return the prefixes of what the client may read under this prefix, or None if it may read all of that."""
         if self.token is None or self.token.access.may_read(prefix):
             return None
@@ -284,10 +285,12 @@ class RequestHandler(RequestListener):
         self._operations: Operations[Any, Any] = Operations(
             node, Keyspace(node, self._options), ValueCodec(codec, self._options)
         )
-        self._decoded = _Values(decode, codec, self._operations)
+        self._trusted_values = _Values(decode, codec, self._operations)
         values = ValueCodec(_Verbatim(), self._options)
-        self._of_tokens = _Values(self._stored, values.codec, Operations(node, Keyspace(node, self._options), values))
-        self._converting = threading.Lock()
+        self._token_values = _Values(
+            self._stored, values.codec, Operations(node, Keyspace(node, self._options), values)
+        )
+        self._conversion_lock = threading.Lock()
         self._pools = self._new_pools(POOLS)
         self._token_pools: dict[str, dict[msg.Pool, Workers]] = {}
         self._is_closed = False
@@ -342,12 +345,12 @@ class RequestHandler(RequestListener):
     def _pools_of(self, token: TokenInUse | None) -> dict[msg.Pool, Workers]:
         """Return the thread pools for a client. Creating those of a new token also drops those of idle tokens."""
         if token is not None and token.id not in self._token_pools:
-            used = {
+            pools_in_use = {
                 token_id: pools
                 for token_id, pools in self._token_pools.items()
                 if not all(pool.is_unused for pool in pools.values())
             }
-            self._token_pools = used | {token.id: self._new_pools(TOKEN_POOLS)}
+            self._token_pools = pools_in_use | {token.id: self._new_pools(TOKEN_POOLS)}
         # Check `_is_closed` last, because `close` may have missed the new pools. The main pools then refuse all work.
         return self._pools if token is None or self._is_closed else self._token_pools[token.id]
 
@@ -360,27 +363,27 @@ class RequestHandler(RequestListener):
         token = self._clients.token_of(client)
         if isinstance(request, msg.GetStatusRequest):
             status = self._node.status_for(self._clients.release_of(client), self._status())
-            self._end(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
-        elif not self._put(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
-            self._end(client, _failed(request, ReplidictError(NO_THREAD)))
+            self._send_final(client, msg.StatusAnswer(request.id, status if token is None else without_digest(status)))
+        elif not self._submit(request, _Call(client, clock() + request.timeout, token, self._pools_of(token))):
+            self._send_final(client, _failed(request, ReplidictError(NO_THREAD)))
 
     @override
     def on_over(self, client: int, request: Request) -> None:
         """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
         handling it."""
         if any(pool.withdraw((client, request.id)) for pool in self._all_pools()):
-            self._end(client, self._too_late(request))
+            self._send_final(client, self._timeout_answer(request))
 
-    def _end(self, client: int, answer: Answer) -> None:
+    def _send_final(self, client: int, answer: Answer) -> None:
         """Send the final answer to a request. Only the node's thread may call this."""
         self._clients.answer(client, answer.id, self._clients.frame(answer), True)
 
-    def _too_late(self, request: Request) -> msg.FailedAnswer:
+    def _timeout_answer(self, request: Request) -> msg.FailedAnswer:
         kind = NotCommitted if isinstance(request, msg.WriteRequest) else ReadTimeout
         why = f"{self._node.engine.address} was too busy to begin the request within {request.timeout:g} s"
         return _failed(request, kind(why))
 
-    def _put(self, request: Request, call: _Call) -> bool:
+    def _submit(self, request: Request, call: _Call) -> bool:
         pool = call.pools["waits" if getattr(request, "linearizable", False) else request.pool]
         return pool.put((call.client, request.id), partial(self._serve, request, call))
 
@@ -400,8 +403,9 @@ class RequestHandler(RequestListener):
     # -- in a thread of a pool ----------------------------------------------------------------------------------------
 
     def _serve(self, request: Request, call: _Call) -> None:
-        if not call.left and request.timeout:
-            self._send(call.client, self._too_late(request))
+        """Handle a request and send its answers. If that fails, send the error."""
+        if not call.seconds_left and request.timeout:  # the request has timed out in the queue
+            self._send(call.client, self._timeout_answer(request))
             return
         acting_for.set(None if call.token is None else call.token.id)
         try:
@@ -422,14 +426,14 @@ class RequestHandler(RequestListener):
         """Send an answer once there is room in the client's buffer. Returns False if the client has disconnected or the
         node has stopped."""
         framed = self._clients.frame(answer)
-        last = not isinstance(answer, msg.PartialAnswer)
+        is_last = not isinstance(answer, msg.PartialAnswer)
         while True:
             try:
-                done = self._node.call_and_wait(lambda: self._clients.answer(client, answer.id, framed, last))
+                outcome = self._node.call_and_wait(lambda: self._clients.answer(client, answer.id, framed, is_last))
             except ReplidictError:
                 return False
-            if done != "full":
-                return done == "sent"
+            if outcome != "full":
+                return outcome == "sent"
             time.sleep(FULL_PAUSE)
 
     def _answers(self, request: Request, call: _Call) -> Generator[Answer]:
@@ -438,8 +442,8 @@ class RequestHandler(RequestListener):
             check_request(call.token.access, request, self._options)
         if isinstance(request, msg.Listing) and request.linearizable:
             # Only wait here. The listing itself may be long, so it belongs in its own pool.
-            run(self._node, Waiter.read_barrier, call.left)
-            if not self._put(replace(request, linearizable=False), call):
+            run(self._node, Waiter.read_barrier, call.seconds_left)
+            if not self._submit(replace(request, linearizable=False), call):
                 raise ReplidictError(NO_THREAD)
             return
         result = self._handlers[type(request)](request, call)
@@ -458,12 +462,12 @@ class RequestHandler(RequestListener):
         key = decode_key(request.key)
         encoded_key(key, self._options)  # raises an error for an invalid key
         if request.linearizable:
-            run(self._node, Waiter.read_barrier, call.left)
-        self._node.await_copy(call.left)
+            run(self._node, Waiter.read_barrier, call.seconds_left)
+        self._node.await_copy(call.seconds_left)
         item = self._node.machine.find(key)
         if item is None:
             return msg.ValueAnswer(request.id, None, 0)
-        return msg.ValueAnswer(request.id, self._plain(request.key, item.value), item.revision)
+        return msg.ValueAnswer(request.id, self._reencode(request.key, item.value), item.revision)
 
     def _set(
         self,
@@ -473,29 +477,32 @@ class RequestHandler(RequestListener):
         if_absent: bool = False,
         if_revision: int | None = None,
     ) -> Answer:
+        """Store a value: only if the key is absent, only if it has `if_revision`, or else in any case."""
         values = self._values(call)
         key = decode_key(request.key)
         value = values.decode(request.value)
         operations = values.operations
         if if_absent:
-            return msg.ConditionAnswer(request.id, run(self._node, operations.add, key, value, modifiers, call.left))
+            return msg.ConditionAnswer(
+                request.id, run(self._node, operations.add, key, value, modifiers, call.seconds_left)
+            )
         if if_revision is not None:
             return msg.ConditionAnswer(
-                request.id, run(self._node, operations.replace, key, value, if_revision, modifiers, call.left)
+                request.id, run(self._node, operations.replace, key, value, if_revision, modifiers, call.seconds_left)
             )
-        revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.left)
+        revision = run(self._node, Waiter.write, operations.put(key, value, modifiers), call.seconds_left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
     def _values(self, call: _Call) -> _Values:
-        return self._decoded if call.token is None else self._of_tokens
+        return self._trusted_values if call.token is None else self._token_values
 
     def _stored(self, data: bytes) -> bytes:
         """Return what to store for a token's value. It is decoded only for a custom codec (see `is_value`)."""
         if not data:
-            raise EncodingError("an entry without bytes is not a value")
+            raise EncodingError("an entry without bytes is not a value: each entry needs an encoded value")
         if isinstance(self._codec, FaithfulCodec):
             return data
-        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
+        with self._conversion_lock if len(data) > CONVERTED_MAX else nullcontext():
             return encoded_value(decode(data), self._codec, self._options)
 
     def _set_with_options(self, request: msg.SetWithTtlRequest | msg.SetFencedRequest, call: _Call) -> Answer:
@@ -506,12 +513,12 @@ class RequestHandler(RequestListener):
     def _delete(
         self, request: msg.DeleteRequest | msg.DeleteIfRequest, call: _Call, revision: int = ANY_REVISION
     ) -> Answer:
-        held = run(self._node, self._operations.delete, decode_key(request.key), revision, call.left)
+        held = run(self._node, self._operations.delete, decode_key(request.key), revision, call.seconds_left)
         return msg.ConditionAnswer(request.id, held)
 
     def _delete_prefix(self, request: msg.DeletePrefixRequest, call: _Call) -> Answer:
         count = run(
-            self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), call.left
+            self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), call.seconds_left
         )
         return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
 
@@ -521,7 +528,7 @@ class RequestHandler(RequestListener):
     def _watch(self, request: WatchRequest, call: _Call) -> Iterator[Answer]:
         waits = partial(self._clients.waits, call.client, request.id)
         only = None if call.token is None else partial(self._may_read_now, call.token.id)
-        return changes_for(request, self._node, waits, self._plain, only, call.warning(request.prefix or ""))
+        return changes_for(request, self._node, waits, self._reencode, only, call.warning(request.prefix or ""))
 
     def _may_read_now(self, token_id: str, key: Hashable) -> bool:
         """Whether a token may read a key. This is looked up each time, because a token can gain rights during a
@@ -533,27 +540,27 @@ class RequestHandler(RequestListener):
         by = decode_untrusted(request.by)
         default = decode_untrusted(request.default)
         try:
-            total = run(self._node, self._operations.increment, key, by, default, call.left)
+            total = run(self._node, self._operations.increment, key, by, default, call.seconds_left)
         except (TypeError, OverflowError) as error:
             if isinstance(error, ReplidictError):
                 raise
             raise ReplidictError(str(error)) from error
         return msg.SumAnswer(request.id, encode(total))
 
-    def _plain(self, key: bytes, data: bytes | None) -> bytes | None:
+    def _reencode(self, key: bytes, data: bytes | None) -> bytes | None:
         """Re-encode a stored value with the package's own codec, because clients don't have the program's codec."""
         if data is None or isinstance(self._codec, FaithfulCodec):
             return data
-        with self._converting if len(data) > CONVERTED_MAX else nullcontext():
+        with self._conversion_lock if len(data) > CONVERTED_MAX else nullcontext():
             return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
     def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
         """Raise an error if an import would overwrite a job or a stream's entry with a different value."""
-        run(self._node, Waiter.read_barrier, call.left)
+        run(self._node, Waiter.read_barrier, call.seconds_left)
         for entry in msg.decode_entries(request.entries):
             key = decode_key(entry.key)
             item = self._node.machine.find(key)
-            if item is not None and self._plain(entry.key, item.value) != entry.value:
+            if item is not None and self._reencode(entry.key, item.value) != entry.value:
                 raise ReplidictError(
                     f"{brief(key)} is numbered like a job or an entry of a stream, and has another value here: import "
                     "the file with --prefix, or delete the keys that are here. Nothing was changed"
@@ -568,7 +575,7 @@ class RequestHandler(RequestListener):
         operation: cmd.Operation = cmd.Update(encoded)
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
-            run(self._node, adopting, prefix, True, call.left)
+            run(self._node, adopting, prefix, True, call.seconds_left)
         if jobs or any(entry.ttl is not None for entry in entries):
             writes: list[cmd.Write] = []
             for (key, value), entry in zip(encoded, entries, strict=True):
@@ -576,37 +583,39 @@ class RequestHandler(RequestListener):
                 wall_ms = entry.wall_ms if self._node.keeps_wall_deadlines else 0
                 writes.append(Modifiers(ttl_ms, wall_ms=wall_ms).storing(key, value))
             operation = cmd.Transact([], [*writes, *jobs])
-        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.left)
+        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.seconds_left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _listed(self, request: msg.Listing, call: _Call) -> Iterator[bytes]:
+    def _list_keys(self, request: msg.Listing, call: _Call) -> Iterator[bytes]:
         """Return the encoded keys that a client has asked for."""
         self._node.await_copy(request.timeout)
         after = None if request.after is None else decode_key(request.after)
-        behind = after if type(after) is str else request.after
-        only = call.only(request.prefix)
-        left = request.limit
-        for prefix in [request.prefix] if only is None else only:
-            texts, others = keys_in_order(self._node.machine, prefix, behind, left)
-            yield from chain(map(encode_key, texts), others)
-            left -= len(texts)
+        start_after = after if type(after) is str else request.after
+        readable = call.readable_prefixes(request.prefix)
+        remaining = request.limit
+        for prefix in [request.prefix] if readable is None else readable:
+            str_keys, other_keys = keys_in_order(self._node.machine, prefix, start_after, remaining)
+            yield from chain(map(encode_key, str_keys), other_keys)
+            remaining -= len(str_keys)
 
     def _keys(self, request: msg.ListKeysRequest, call: _Call) -> Iterator[Answer]:
-        return _keys_answers(request, self._listed(request, call))
+        return _keys_answers(request, self._list_keys(request, call))
 
     def _entries(self, request: msg.ListEntriesRequest, call: _Call) -> Iterator[Answer]:
-        found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request, call))
-        entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
+        items = ((key, self._node.machine.find(decode_key(key))) for key in self._list_keys(request, call))
+        entries = (
+            msg.EncodedEntry(key, None if item is None else self._reencode(key, item.value)) for key, item in items
+        )
         for part in in_parts(entries, size_of, CHUNK_BYTES):
             yield msg.EntriesAnswer(request.id, part)
 
     def _export(self, request: msg.ExportRequest, call: _Call) -> Iterator[Answer]:
         """Yield the entries under a prefix as of one moment, with their ttls and jobs, and the fraction that is
         done."""
-        run(self._node, Waiter.read_barrier, call.left)
+        run(self._node, Waiter.read_barrier, call.seconds_left)
         machine = self._node.machine
         # Copy the keys, deadlines and jobs together, in the node's thread, so that no command is applied in between.
-        pairs, leases, rows, now = self._node.look(
+        pairs, leases, system_rows, now = self._node.look(
             lambda: (
                 machine.pairs(),
                 machine.coordination.leases.copy(),
@@ -615,20 +624,21 @@ class RequestHandler(RequestListener):
             )
         )
 
-        only = call.only(request.prefix)
-        wanted = request.prefix if only is None else only
+        readable = call.readable_prefixes(request.prefix)
+        prefixes = request.prefix if readable is None else readable
 
         def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
-            for number, (where, item) in enumerate(pairs, 1):
-                if wanted != "" and not (type(where) is str and where.startswith(wanted)):
+            for examined_so_far, (key, item) in enumerate(pairs, 1):
+                if prefixes != "" and not (type(key) is str and key.startswith(prefixes)):
                     continue
                 deadline = leases.deadline(item.position)
                 if deadline is None or deadline > now:
                     ttl = None if deadline is None else (deadline - now) / 1000
-                    row = rows.get(f"job:{item.position}")
-                    job = None if row is None else details_of(decode_job(row), now)
+                    job_row = system_rows.get(f"job:{item.position}")
+                    job = None if job_row is None else details_of(decode_job(job_row), now)
                     wall_ms = leases.wall_deadline(item.position)
-                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job, wall_ms)
+                    value = self._reencode(item.key, item.value)
+                    yield examined_so_far, msg.EncodedEntry(item.key, value, ttl, job, wall_ms)
 
         for part in in_parts(entries(), lambda each: size_of(each[1]), CHUNK_BYTES):
             examined, _ = part[-1]
@@ -641,12 +651,12 @@ class RequestHandler(RequestListener):
         return msg.LocksAnswer(request.id, locks)
 
     def _break_lock(self, request: msg.BreakLockRequest, call: _Call) -> Answer:
-        held = run(self._node, self._operations.break_lock, request.name, request.token, call.left)
+        held = run(self._node, self._operations.break_lock, request.name, request.token, call.seconds_left)
         return msg.ConditionAnswer(request.id, held)
 
     def _change_job(self, request: msg.ChangeJobRequest, call: _Call) -> Answer:
         change = (cmd.RetryJob if request.change == "retry" else cmd.CancelJob)(request.prefix, request.number)
-        return msg.ConditionAnswer(request.id, run(self._node, change_job, change, call.left))
+        return msg.ConditionAnswer(request.id, run(self._node, change_job, change, call.seconds_left))
 
     def _queues(self, request: msg.ListQueuesRequest, call: _Call) -> Iterator[Answer]:
         prefixes = sorted(self._node.machine.coordination.queues.indexes.copy())
@@ -654,10 +664,10 @@ class RequestHandler(RequestListener):
         return _keys_answers(request, map(encode_key, shown))
 
     def _jobs(self, request: msg.ListJobsRequest, call: _Call) -> Iterator[Answer]:
-        run(self._node, Waiter.read_barrier, call.left)
+        run(self._node, Waiter.read_barrier, call.seconds_left)
         now = self._node.cluster_clock.now()
         entries = (
-            msg.EncodedEntry(item.key, self._plain(item.key, item.value), None, details_of(job, now))
+            msg.EncodedEntry(item.key, self._reencode(item.key, item.value), None, details_of(job, now))
             for job, item in jobs_of(self._node, request.prefix, request.state)
         )
         for part in in_parts(entries, size_of, CHUNK_BYTES):
@@ -671,22 +681,23 @@ class RequestHandler(RequestListener):
         return msg.MembersAnswer(request.id, list(shown), delays)
 
     def _add_peer(self, request: msg.AddPeerRequest, call: _Call) -> None:
-        self._cluster.change(AddMember(member_of(request.address), request.voter), call.left)
+        self._cluster.change(AddMember(member_of(request.address), request.voter), call.seconds_left)
 
     def _remove_peer(self, request: msg.RemovePeerRequest, call: _Call) -> None:
-        self._cluster.change(RemoveMember(member_of(request.address), request.force), call.left)
+        self._cluster.change(RemoveMember(member_of(request.address), request.force), call.seconds_left)
 
     def _transfer(self, request: msg.TransferRequest, call: _Call) -> None:
-        self._cluster.hand_over(None if request.to is None else member_of(request.to), call.left)
+        self._cluster.hand_over(None if request.to is None else member_of(request.to), call.seconds_left)
 
     def _admit(self, request: msg.JoinRequest, call: _Call) -> Answer:
+        """Add a node that asks to join, and answer with the cluster's members."""
         check_id("node_id", request.node_id)
         member_of(request.address)
         address = request.address.lower()  # not normalized: a directory of release 0.2.0 keeps its own spelling
         release = Release(request.level, printable(request.version))
-        if (too_old := self._node.feature_level.too_old(address, release)) is not None:
-            raise ReplidictError(too_old)
-        admitted = self._cluster.admit(address, request.node_id, request.voter, call.left, request.voter_count)
+        if (refusal := self._node.feature_level.too_old(address, release)) is not None:
+            raise ReplidictError(refusal)
+        admitted = self._cluster.admit(address, request.node_id, request.voter, call.seconds_left, request.voter_count)
         members = admitted.stored()
         return msg.JoinedAnswer(
             request.id, self._node.store.member.identity.cluster_id, admitted.index,
@@ -705,30 +716,32 @@ class RequestHandler(RequestListener):
     # -- access tokens ------------------------------------------------------------------------------------------------
 
     def _create_token(self, request: msg.CreateTokenRequest, call: _Call) -> None:
-        made = tokens.creation(
+        creation = tokens.creation(
             request.name, request.token_id, request.verifier, request.read, request.write, request.ttl
         )
-        run(self._node, tokens.add, made, call.left)
+        run(self._node, tokens.add, creation, call.seconds_left)
 
     def _list_tokens(self, request: msg.ListTokensRequest, call: _Call) -> Answer:
-        return msg.TokensAnswer(request.id, list(run(self._node, tokens.listed, call.left)))
+        return msg.TokensAnswer(request.id, list(run(self._node, tokens.listed, call.seconds_left)))
 
     def _revoke_token(self, request: msg.RevokeTokenRequest, call: _Call) -> Answer:
-        return msg.ConditionAnswer(request.id, run(self._node, tokens.revoke, request.name, call.left))
+        return msg.ConditionAnswer(request.id, run(self._node, tokens.revoke, request.name, call.seconds_left))
 
     # -- backups ------------------------------------------------------------------------------------------------------
 
     def _backup(self, request: msg.BackupRequest, call: _Call) -> Iterator[Answer]:
-        def look_up() -> None:
+        """Write a backup to a temporary file, yield it in chunks, and delete it."""
+
+        def check_client() -> None:
             if not self._clients.waits(call.client, request.id):
                 raise ReplidictError("the client has disconnected")
 
         file = self._backups.scratch_directory() / f"{ASKED}{secrets.token_hex(4)}"
         try:
-            total = self._backups.write(file, file, look_up).size
+            total_bytes = self._backups.write(file, file, check_client).size
             with file.open("rb") as opened:
                 while chunk := opened.read(CHUNK_BYTES):
-                    yield msg.ChunkAnswer(request.id, total, chunk)
+                    yield msg.ChunkAnswer(request.id, total_bytes, chunk)
         except OSError as error:
             raise not_made(file, error) from error
         finally:

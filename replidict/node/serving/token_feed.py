@@ -80,10 +80,10 @@ class Allowance:
 
     def __init__(self) -> None:
         self.used = 0
-        self.searches_paid_at = -inf
+        self.search_debt_until = -inf
         """When the time that the node has spent on the token's ranges is within `SEARCH_SHARE` again."""
         self.backlogs: dict[FrameConnection, float] = {}
-        """The connections that may still be full, each with the time at which it became so (rule 5)."""
+        """The connections that may still be full, each with the time at which it became so."""
 
 
 class TokenQueries(PendingQueries):
@@ -120,14 +120,14 @@ class TokenQueries(PendingQueries):
             return answer_for(self.access, self._node, query)
         allowance = self.allowance
         began = self._node.engine.clock()
-        if allowance.searches_paid_at > began + SEARCH_BURST / SEARCH_SHARE:
+        if allowance.search_debt_until > began + SEARCH_BURST / SEARCH_SHARE:
             raise ReadTimeout(f"the transactions of the token {self.access.name!r} keep this node too busy: try again")
         cpu_before = thread_time()
         try:
             return answer_for(self.access, self._node, query)
         finally:
             spent = thread_time() - cpu_before
-            allowance.searches_paid_at = max(allowance.searches_paid_at, began) + spent / SEARCH_SHARE
+            allowance.search_debt_until = max(allowance.search_debt_until, began) + spent / SEARCH_SHARE
 
 
 class TokenFeed(EffectFeed):
@@ -148,9 +148,11 @@ class TokenFeed(EffectFeed):
         self._access = token.access
         self._allowance = allowance
         self._options = feeds.node.engine.state.options
-        self._charges: dict[Hashable, int] = {}  # by the number of a watch, pin or query, or the name of a command
+        # This process's share of the allowance: by the number of a watch, pin or query, the id of a command, or a
+        # purpose such as "next" (what the next update holds) or "sending" (what the current one holds).
+        self._charges: dict[Hashable, int] = {}
         self._has_subscribed = False
-        self._wanted: tuple[str, ...] = ()  # the prefixes that the process would copy if it could read them
+        self._requested_prefixes: tuple[str, ...] = ()  # the prefixes that the process would copy if it could read them
         self._new_ids = 0  # how many lease and request ids the process has added since the last update
         self._aliases: dict[int, int] = {}  # the numbers under which the process knows the leases of others
         self._next_alias = count(-1, -1).__next__
@@ -166,7 +168,7 @@ class TokenFeed(EffectFeed):
     @property
     def has_begun(self) -> bool:
         """Whether the first update has been made."""
-        return self._index >= 0
+        return self._sent_index >= 0
 
     def widen(self, token: TokenRecord) -> None:
         """Use a later version of the token, which has lost no right, from the next update on."""
@@ -179,7 +181,7 @@ class TokenFeed(EffectFeed):
         self._access = access
         self._queries.access = access
         self._connection.send(msg.encode(msg.Granted(access.name, access.read, access.write, self._token.generation)))
-        self._copy(access.visible(*self._wanted))
+        self._add_prefixes(access.visible(*self._requested_prefixes))
 
     # -- the allowance ------------------------------------------------------------------------------------------------
 
@@ -195,16 +197,19 @@ class TokenFeed(EffectFeed):
     def _reserve(self, name: Hashable, size: int) -> None:
         """Like `_charge`, but raise `WireError` if the allowance would be exceeded."""
         if self._allowance.used + size > ALLOWANCE_BYTES:
-            raise self._too_much(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
+            raise self._log_excess(f"its processes make this node hold more than {ALLOWANCE_BYTES >> 20} MiB")
         self._charge(name, size)
 
     def _count_ids(self, more: int) -> None:
         """Limit the ids that a process adds between two updates, because it could choose ids whose hashes collide."""
         self._new_ids += more
         if self._new_ids > IDS_MAX:
-            raise self._too_much("a process asks for leases, locks or jobs without waiting for the answers")
+            raise self._log_excess(
+                f"a process asks for more than {IDS_MAX:,} leases, locks or jobs without waiting for the answers"
+            )
 
-    def _too_much(self, why: str) -> WireError:
+    def _log_excess(self, why: str) -> WireError:
+        """Log that the token has exceeded a limit. Returns an error that disconnects the process if it is raised."""
         text = f"the token {self._access.name!r} has exceeded a limit: {why}"
         self._node.log_refusal(self._access.name, text)
         return WireError("protocol", text)
@@ -219,7 +224,7 @@ class TokenFeed(EffectFeed):
         if len(backlogs) >= BACKLOGS_MAX:
             for connection, since in [*backlogs.items()]:
                 if connection.full and not connection.dead and self._node.engine.clock() >= since + STALLED:
-                    self._too_much("a process doesn't read, and holds up the token's other processes")
+                    self._log_excess("a process doesn't read what it is sent, and holds up the token's other processes")
                     connection.close()
                 if connection.dead or not connection.full:
                     del backlogs[connection]
@@ -240,32 +245,39 @@ class TokenFeed(EffectFeed):
     # -- messages from the process ------------------------------------------------------------------------------------
 
     @override
-    def subscribe(self, wanted: msg.Subscribe) -> None:
-        """Check a subscription against the token's limits, charge it, and drop what the token may not read."""
-        numbers = subscribed_numbers(wanted)
+    def subscribe(self, subscription: msg.Subscribe) -> None:
+        """Check a subscription against the token's limits, charge its memory to the token's allowance, and subscribe to
+        the part that the token may read."""
+        numbers = subscribed_numbers(subscription)
         if len({*numbers}) < len(numbers):
-            raise ValueError("two watches or pins have the same number")
+            raise ValueError("a subscription uses the same id for two of its watches or keys")
         if self._has_subscribed:
-            self._count_ids(len(wanted.leases) + len(wanted.requests))
+            self._count_ids(len(subscription.leases) + len(subscription.requests))
         self.cancel(numbers)
-        keys = [*(key for _, key in wanted.pins), *(each.key or b"" for each in wanted.watches)]
+        keys = [*(key for _, key in subscription.pins), *(each.key or b"" for each in subscription.watches)]
         if count_keys(keys) > QUERY_KEYS_MAX:
-            raise self._too_much("a process watches too many long keys that are not str")
-        if len(self._watches) + len(self._pins) + len(numbers) + len(wanted.prefixes) > WATCHES_MAX:
-            raise self._too_much(f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy")
-        followed = len(wanted.leases) + len(wanted.requests)
-        self._reserve("next", EFFECT_BYTES * followed + sum(4 * len(name or "") for _, name in wanted.requests))
-        sizes = {number: len(key) for number, key in wanted.pins}
-        sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in wanted.watches}
-        if max(chain(sizes.values(), map(len, wanted.prefixes)), default=0) > self._options.max_key_bytes:
-            raise ValueError("a key or prefix is too long")
+            raise self._log_excess(
+                "a process watches too many long keys that are not str. Watch fewer of them, or use str keys"
+            )
+        if len(self._watches) + len(self._pins) + len(numbers) + len(subscription.prefixes) > WATCHES_MAX:
+            raise self._log_excess(
+                f"a process has more than {WATCHES_MAX:,} watches, registrations and prefixes to copy"
+            )
+        id_count = len(subscription.leases) + len(subscription.requests)
+        self._reserve("next", EFFECT_BYTES * id_count + sum(4 * len(name or "") for _, name in subscription.requests))
+        sizes = {number: len(key) for number, key in subscription.pins}
+        sizes |= {each.number: len(each.key or b"") + len(each.prefix or b"") for each in subscription.watches}
+        if max(chain(sizes.values(), map(len, subscription.prefixes)), default=0) > self._options.max_key_bytes:
+            raise ValueError(f"a key or prefix is too long: this node allows {self._options.max_key_bytes:,} bytes")
         prefixes: tuple[str, ...] = ()
         if not self._has_subscribed:
-            self._wanted = (*map(unpack_text, wanted.prefixes),)
-            prefixes = self._access.visible(*self._wanted)
-            self._reserve("prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._wanted, *prefixes}))
-        if wanted.resume is not None:
-            self._reserve("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(wanted.resume.prefixes)))
+            self._requested_prefixes = (*map(unpack_text, subscription.prefixes),)
+            prefixes = self._access.visible(*self._requested_prefixes)
+            self._reserve(
+                "prefixes", sum(ITEM_BYTES + 4 * len(prefix) for prefix in {*self._requested_prefixes, *prefixes})
+            )
+        if subscription.resume is not None:
+            self._reserve("next", sum(EFFECT_BYTES + len(prefix) for prefix in paced(subscription.resume.prefixes)))
         charges = {number: ITEM_BYTES + 4 * size for number, size in sizes.items()}
         self._reserve("subscribing", sum(charges.values()))  # only checks that all of them would fit
         self._refund("subscribing")
@@ -273,10 +285,10 @@ class TokenFeed(EffectFeed):
         def may_read(key: bytes) -> bool:
             return self._access.allows(key_touch(key, writes=False))
 
-        pins = [(number, key) for number, key in paced(wanted.pins) if may_read(key)]
-        watches = [each for each in paced(wanted.watches) if each.key is None or may_read(each.key)]
+        pins = [(number, key) for number, key in paced(subscription.pins) if may_read(key)]
+        watches = [each for each in paced(subscription.watches) if each.key is None or may_read(each.key)]
         self._has_subscribed = True
-        permitted = replace(wanted, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches)
+        permitted = replace(subscription, prefixes=[*map(pack_text, prefixes)], pins=pins, watches=watches)
         super().subscribe(permitted)
         for number in subscribed_numbers(permitted):
             self._charge(number, charges[number])
@@ -284,7 +296,7 @@ class TokenFeed(EffectFeed):
     @override
     def ask(self, message: msg.AskQuery) -> None:
         if message.number in self._charges:
-            raise ValueError("the number of a query is already in use")
+            raise ValueError(f"the query id {message.number} is already in use on this connection")
         self._reserve(message.number, ITEM_BYTES + DECODED * len(message.query))
         super().ask(message)
 
@@ -305,28 +317,30 @@ class TokenFeed(EffectFeed):
     @override
     def accept(self, command: cmd.Batch | cmd.OpenSession, encoded: bytes) -> bytes | None:
         """Check a command, and encode it anew, so that the log gets only the fields that were checked."""
-        if len(self._sent) + len(self._outcomes) >= BATCHES_MAX:
-            raise self._too_much("a process sends writes without waiting for the answers")
-        name: tuple[int, int] | bytes
+        if len(self._awaited_commands) + len(self._outcomes) >= BATCHES_MAX:
+            raise self._log_excess(
+                f"a process sends more than {BATCHES_MAX} batches of writes without waiting for the answers"
+            )
+        command_id: tuple[int, int] | bytes
         if isinstance(command, cmd.OpenSession):
             if len(command.nonce) != NONCE_BYTES or self._is_awaited_by_other(command.nonce):
-                raise WireError("protocol", "it has sent an invalid nonce")
-            name = command.nonce
+                raise WireError("protocol", "it has tried to open a session with an invalid nonce")
+            command_id = command.nonce
             command = cmd.OpenTokenSession(command.nonce, self._token.id)
         else:
-            work = accumulate(map(work_of, paced(command.operations)))
-            if any(so_far > BATCH_WORK for so_far in work) or not 0 <= command.sequence < 2**62:
-                raise WireError("protocol", "it has sent an invalid batch")
+            running_totals = accumulate(map(work_of, paced(command.operations)))
+            if any(total > BATCH_WORK for total in running_totals) or not 0 <= command.sequence < 2**62:
+                raise WireError("protocol", "it has sent an invalid batch: too large, or with a bad sequence number")
             if not self._owns_session(command):
                 return None
-            name = command.session, command.sequence
-            if name not in self._sent:  # a resent batch adds no ids
+            command_id = command.session, command.sequence
+            if command_id not in self._awaited_commands:  # a resent batch adds no ids
                 leases, requests = cmd.opened_by(command.operations)
                 self._count_ids(len(leases) + len(requests))
-            operations = [*map(self._screened, paced(command.operations))]
-            kind = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
-            command = kind(*name, command.acknowledged, operations)
-        self._reserve(name, ITEM_BYTES + len(encoded))
+            operations = [*map(self._checked, paced(command.operations))]
+            batch_class = cmd.TimedBatch if any(each.needs_time() for each in operations) else cmd.Batch
+            command = batch_class(*command_id, command.acknowledged, operations)
+        self._reserve(command_id, ITEM_BYTES + len(encoded))
         return super().accept(command, cmd.encode(command))
 
     def _is_awaited_by_other(self, nonce: bytes) -> bool:
@@ -345,7 +359,7 @@ class TokenFeed(EffectFeed):
             self._notify()
         return False
 
-    def _screened(self, operation: cmd.Operation) -> cmd.Operation:
+    def _checked(self, operation: cmd.Operation) -> cmd.Operation:
         """Return the operation, or a `RefusedWrite` in its place if it has an invalid key or value."""
         try:
             check_encoded(operation, self._options)
@@ -356,10 +370,10 @@ class TokenFeed(EffectFeed):
     # -- what the process is told -------------------------------------------------------------------------------------
 
     @override
-    def on_outcome(self, name: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
-        super().on_outcome(name, outcome)
+    def on_outcome(self, command_id: tuple[int, int] | bytes, outcome: SessionOpened | BatchApplied) -> None:
+        super().on_outcome(command_id, outcome)
         results = outcome.results if isinstance(outcome, BatchApplied) and isinstance(outcome.results, list) else []
-        command_bytes = 0 if name in self._sent else self._refund(name)
+        command_bytes = 0 if command_id in self._awaited_commands else self._refund(command_id)
         self._charge("next", result_bytes(results) + command_bytes)  # until the next update has been sent
         for result in results:
             if type(result) is str and result.startswith(AccessDenied.__name__):
@@ -368,7 +382,7 @@ class TokenFeed(EffectFeed):
     def last_outcomes(self) -> tuple[list[fx.Effect], bool]:
         """Return the outcomes that the process has not been sent, and whether it then knows those of all its batches
         that this node has applied."""
-        return self._outcomes, self._update is None and not self._needs_whole
+        return self._outcomes, self._update is None and not self._needs_all_keys
 
     @override
     def _begin_update(self) -> Stream:
@@ -405,8 +419,8 @@ class TokenFeed(EffectFeed):
         if lease not in self._aliases and lease not in self._leases and not self._owns(lease):
             return fx.LeaseState(lease, None)
         state = super()._lease_state(lease)
-        shown = self._aliases.pop(lease, lease) if state.deadline is None else self._aliases.get(lease, lease)
-        return fx.LeaseState(shown, state.deadline)
+        number = self._aliases.pop(lease, lease) if state.deadline is None else self._aliases.get(lease, lease)
+        return fx.LeaseState(number, state.deadline)
 
     @override
     def _standing(self, request: int, lock_name: str | None) -> fx.Standing:
@@ -421,7 +435,7 @@ class TokenFeed(EffectFeed):
 
 
 def check_encoded(operation: cmd.Operation, options: Options) -> None:
-    """Raise `EncodingError` if a key or value of an operation is too large, or malformed (rule 3)."""
+    """Raise `EncodingError` if a key or value of an operation is too large, or malformed."""
     for key in paced(operation.named_keys()):
         if len(key) > options.max_key_bytes:
             raise EncodingError(f"a key has {len(key):,} bytes, more than the node's Options(max_key_bytes=...)")

@@ -48,13 +48,13 @@ message is refused."""
 def check_parts(data: bytes | bytearray) -> None:
     """Raise `WireError` if a message or command has too many parts to be decoded."""
     if has_more_parts(data, MESSAGE_PARTS):
-        raise WireError("protocol", f"a message has more than {MESSAGE_PARTS:,} parts")
+        raise WireError("protocol", f"a message has more than {MESSAGE_PARTS:,} parts (scalars and containers)")
 
 
 def check_message(access: Access, message: msg.FromConnected, size: int) -> None:
     """Raise `AccessDenied` if a token may not send this message, or `WireError` if it is invalid."""
     if size > MESSAGE_BYTES and not isinstance(message, msg.Forward | msg.AskQuery):
-        raise WireError("protocol", f"a message of {size:,} bytes is too large")
+        raise WireError("protocol", f"a message of {size:,} bytes is too large: the limit is {MESSAGE_BYTES:,}")
     if _count_ids(message) > IDS_MAX:
         raise WireError("protocol", f"a message names more than {IDS_MAX:,} leases, requests or watches")
     if isinstance(message, msg.Forward):

@@ -86,14 +86,14 @@ class AttachedAdmin(RemoteAdmin):
                 f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
                 "Try again"
             )
-        made = Backup(Path(reply.backup[0]), *reply.backup[1:])
-        if not made.path.is_file() or made.path.stat().st_size != made.size:
+        backup = Backup(Path(reply.backup[0]), *reply.backup[1:])
+        if not backup.path.is_file() or backup.path.stat().st_size != backup.size:
             raise ReplidictError(
                 f"{target}: the process that runs the node has written the backup, but this program does not find it "
                 "there. The two see different file systems, as in containers, or with PrivateTmp= of systemd. Give a "
                 "path that is the same file for both"
             )
-        return made
+        return backup
 
 
 class AttachedRunner(RemoteRunner):
@@ -120,11 +120,11 @@ class AttachedRunner(RemoteRunner):
         self.path = absolute(path)
         self._settings = settings
         self._attach_only = settings is None
-        self._given = settings  # `_learn` replaces `_settings` with those of the running node
+        self._given_settings = settings  # `_adopt_settings` replaces `_settings` with those of the running node
         self._codec = codec
         self._source = source
         self._log_throttle = LogThrottle(str(self.path))
-        link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
+        link = partial(LocalLink, options=options, seek=self._seek, learn=self._adopt_settings)
         super().__init__(str(self.path), codec, options, timeout, link, prefixes)
         self.cluster = AttachedAdmin(self.copy, timeout)
         self.backups = self.cluster
@@ -137,13 +137,13 @@ class AttachedRunner(RemoteRunner):
     @override
     def _prepare(self) -> None:
         super()._prepare()
-        self._unused: socket.socket | None = None
+        self._first_connection: socket.socket | None = None
         """The connection that `_connect` opened. When the copy is first used, it takes over the connection, and this
         attribute becomes None."""
         self._starting: NodeStart | None = None
-        self._in_program: NodeInProgram | None = None
+        self._node_in_program: NodeInProgram | None = None
         self._offers: dict[str, Offer] = {}  # by the name of the argument
-        self._start_at = -inf
+        self._may_start_at = -inf
         self._node_pid: int | None = None
 
     # -- the connection -----------------------------------------------------------------------------------------------
@@ -158,14 +158,14 @@ class AttachedRunner(RemoteRunner):
         deadline = clock() + self._timeout
         hello = msg.encode(self._link.first_hello(in_use=False))
         has_asked_to_leave = False
-        first_start: NodeStart | None = None
+        own_start: NodeStart | None = None  # this program's first attempt to start the node process
         while True:
             give_up_if_cancelled()
             refusal: ValueError | ReplidictError | None = None
-            first_start = first_start or self._starting
-            is_starting = first_start is not None and first_start is self._starting
-            sock = self._find(PAUSE)
-            if is_starting:  # the timeout begins when the node process that this program has started is up
+            own_start = own_start or self._starting
+            awaits_own_start = own_start is not None and own_start is self._starting
+            sock = self._connect_or_start(PAUSE)
+            if awaits_own_start:  # the timeout begins when the node process that this program has started is up
                 deadline = clock() + max(self._timeout, GRACE)
             if sock is not None:
                 with ignoring(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
@@ -177,16 +177,18 @@ class AttachedRunner(RemoteRunner):
                             with sock:
                                 exchange(sock, msg.Leave())
                             continue
-                        self._unused = sock
-                        refusal = self._check(reply)
+                        self._first_connection = sock
+                        refusal = self._check_reply(reply)
                         if refusal is None:
                             return
-                        self._unused = None
+                        self._first_connection = None
                 sock.close()
             if self._starting is None and clock() >= deadline:
                 if refusal is not None:
                     raise refusal
-                raise self.copy.copy_timeout(self._timeout) if first_start else self._attach_timeout()
+                if own_start:
+                    raise self.copy.copy_timeout(self._timeout)
+                raise self._attach_timeout()
             if sock is not None:
                 time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
 
@@ -207,17 +209,17 @@ class AttachedRunner(RemoteRunner):
         The node process outlives a killed program for a moment, so the caller then asks it to exit. It keeps running
         if another program is using it.
         """
-        running = reply.settings if isinstance(reply, msg.Attached) else None
-        wanted = self._settings
-        if running is None or wanted is None or (len(wanted.founders) == 1 and wanted.join is None):
+        theirs = reply.settings if isinstance(reply, msg.Attached) else None
+        ours = self._settings
+        if theirs is None or ours is None or (len(ours.founders) == 1 and ours.join is None):
             return False
-        return (wanted.founders, wanted.join) != (running.founders, running.join)
+        return (ours.founders, ours.join) != (theirs.founders, theirs.join)
 
     def _attach_timeout(self) -> ReplidictError:
         """Return the error for a program that could not attach in time."""
         if self.path.is_dir():
             try:
-                Directory(self.path).close()
+                Directory(self.path).close()  # only tests whether the directory is locked
             except InUseError:
                 return ReplidictError(
                     f"{self.path}: another process has this directory open, but no program could attach to it for "
@@ -226,7 +228,7 @@ class AttachedRunner(RemoteRunner):
                 )
         return self.copy.copy_timeout(self._timeout)
 
-    def _check(self, reply: msg.FromNode) -> ValueError | ReplidictError | None:
+    def _check_reply(self, reply: msg.FromNode) -> ValueError | ReplidictError | None:
         """Check the node's address and options. Errors that the caller should retry are returned, not raised:
         mismatched options, and too many processes having the dict open. Both can be temporary, because after a server
         reload, the old workers may keep the old node running for a moment.
@@ -239,30 +241,30 @@ class AttachedRunner(RemoteRunner):
                 return ReplidictError(reply.why)
             raise StorageError(reply.why)
         assert isinstance(reply, msg.Attached)
-        wanted = self._settings
-        if wanted is not None and not wanted.provisional:
-            self._check_identity(wanted, reply)
-            running = reply.settings or wanted
-            if (mismatch := self._compare_options(wanted.options, running.options)) is not None:
+        own_settings = self._settings
+        if own_settings is not None and not own_settings.provisional:
+            self._check_identity(own_settings, reply)
+            node_settings = reply.settings or own_settings
+            if (mismatch := self._compare_options(own_settings.options, node_settings.options)) is not None:
                 return mismatch
-            self._warn_of_other_settings(wanted, running)
+            self._warn_of_other_settings(own_settings, node_settings)
         self._link.identify(reply)
-        self._learn(reply)
+        self._adopt_settings(reply)
         return None
 
-    def _check_identity(self, wanted: msg.NodeSettings, reply: msg.Attached) -> None:
+    def _check_identity(self, own_settings: msg.NodeSettings, reply: msg.Attached) -> None:
         """Raise `ValueError` if the running node has another address or cluster than this program asks for."""
-        if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
-            if wanted.discover is not None and reply.address != NO_NETWORK:
+        if own_settings.address != NO_NETWORK and named_among([reply.address], own_settings.address) != reply.address:
+            if own_settings.discover is not None and reply.address != NO_NETWORK:
                 raise ValueError(
                     f"{self.path}: the node of this shared dict is running at {reply.address}, not at "
-                    f"{wanted.address}. To move it, stop all programs that share the dict, then start them"
+                    f"{own_settings.address}. To move it, stop all programs that share the dict, then start them"
                 )
-            raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
+            raise another_address(self.path, reply.address, own_settings.address, reply.address == NO_NETWORK)
         if reply.alone:
-            if len(wanted.founders) > 1:
+            if len(own_settings.founders) > 1:
                 raise founded_alone(self.path, reply.address)
-            _, join = joining(wanted)
+            _, join = joining(own_settings)
             if join is not None:
                 join.check_joined(self.path, {reply.cluster_id}, [reply.address])
 
@@ -281,27 +283,27 @@ class AttachedRunner(RemoteRunner):
             self._log_throttle.log(name, clock(), why)
         return None
 
-    def _warn_of_other_settings(self, wanted: msg.NodeSettings, running: msg.NodeSettings) -> None:
+    def _warn_of_other_settings(self, requested: msg.NodeSettings, running: msg.NodeSettings) -> None:
         """Warn of arguments that have no effect, because the node is already running with other values."""
-        names = ("leader_priority", "discover", "voter_count", "zone") if wanted.address != NO_NETWORK else ()
+        names = ("leader_priority", "discover", "voter_count", "zone") if requested.address != NO_NETWORK else ()
         for name in names:
-            ours = getattr(wanted, name)
+            ours = getattr(requested, name)
             theirs = getattr(running, name)
             if ours != theirs:
-                ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
+                ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))  # of `discover=`
                 why = (
                     f"the node of this shared dict runs with {name}={theirs}, not {ours}: to change it, stop all "
                     "programs that share the dict, then start them"
                 )
                 self._log_throttle.log(name, clock(), why)
-        if wanted.archive not in (None, running.archive):
+        if requested.archive not in (None, running.archive):
             why = (
-                f"the node of this shared dict doesn't upload to {shown(wanted.archive)}: to change its archive=, "
+                f"the node of this shared dict doesn't upload to {shown(requested.archive)}: to change its archive=, "
                 "stop all programs that share the dict, then start them"
             )
             self._log_throttle.log("archive", clock(), why)
 
-    def _learn(self, attached: msg.Attached) -> None:
+    def _adopt_settings(self, attached: msg.Attached) -> None:
         """Remember the node process's settings, so that this program can restart that process if it exits.
         `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
         program was given the node's `address=`."""
@@ -338,9 +340,9 @@ class AttachedRunner(RemoteRunner):
         """Log a warning if the node runs with other security settings than this program has given. This is not an
         error, because a server that reloads starts its new workers while the old ones keep the old node running."""
         running = attached.security if attached.settings is None else attached.settings.security
-        if running is None or self._given is None or self._given.address == NO_NETWORK:
+        if running is None or self._given_settings is None or self._given_settings.address == NO_NETWORK:
             return
-        if names := ", ".join(f"{name}=" for name in self._given.security.differences(running)):
+        if names := ", ".join(f"{name}=" for name in self._given_settings.security.differences(running)):
             why = (
                 f"this program's {names} has no effect: the node of this shared dict is already running with a "
                 "different setting, which stays in force. To change it, stop all programs that use the dict, and "
@@ -348,7 +350,7 @@ class AttachedRunner(RemoteRunner):
             )
             self._log_throttle.log(names, clock(), why)
 
-    def _find(self, seconds: float = 0.0) -> socket.socket | None:
+    def _connect_or_start(self, seconds: float = 0.0) -> socket.socket | None:
         """Return a connection to the node process, or None if it is not running yet. In that case, try to start the
         process. If it is already starting or can't be started now, wait up to `seconds` before returning.
 
@@ -374,23 +376,23 @@ class AttachedRunner(RemoteRunner):
             if not self._start_node():
                 time.sleep(seconds)
             elif self._starting is None:  # this program runs the node, which is already listening
-                return self._find()
+                return self._connect_or_start()
         else:
             self._starting = None
             try:
                 if not starting.is_over(seconds):
                     self._starting = starting
             except AttachOnlyError:
-                self._settings = None
+                self._settings = None  # without settings, this program only attaches
         return sock
 
     def _start_node(self, lock: Sequence[int] = ()) -> bool:
         """Try to start the node process, and return whether it was started. It is not started if the directory is
         locked, the node's settings are unknown, or the last attempt has just failed. `lock` has the descriptors of
         the directory's lock if another process has handed it over."""
-        if self._settings is None or clock() < self._start_at:
+        if self._settings is None or clock() < self._may_start_at:
             return False
-        if self._in_program is not None and self._in_program.stands_back():
+        if self._node_in_program is not None and self._node_in_program.stands_back():
             return False
         if self.copy.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
             return False
@@ -401,11 +403,11 @@ class AttachedRunner(RemoteRunner):
             if (command := node_command()) is not None:
                 self._starting = NodeStart(command, directory, self._settings, self._source)
             else:
-                started = NodeInProgram(directory, self._settings, self._codec, self._source)
-                failed = self._in_program
-                self._in_program = started
-                if failed is not None:
-                    failed.close()
+                new_node = NodeInProgram(directory, self._settings, self._codec, self._source)
+                failed_node = self._node_in_program
+                self._node_in_program = new_node
+                if failed_node is not None:
+                    failed_node.close()
         except InUseError:
             return False
         except AttachOnlyError:
@@ -420,17 +422,17 @@ class AttachedRunner(RemoteRunner):
 
     def _seek(self) -> socket.socket | None:
         """Return a connection to the node, or None. The copy's thread calls this, so it must not block for long."""
-        sock = self._unused
-        self._unused = None
+        sock = self._first_connection
+        self._first_connection = None
         try:
-            sock = sock or self._find()
+            sock = sock or self._connect_or_start()
         except (StorageError, RemovedError):
             raise
         except ValueError as error:
             raise StorageError(str(error)) from error
         except ReplidictError as error:
             now = clock()
-            self._start_at = now + TRY_AGAIN
+            self._may_start_at = now + TRY_AGAIN
             self._log_throttle.log("start", now, str(error))
         if sock is not None:
             sock.setblocking(False)
@@ -446,13 +448,14 @@ class AttachedRunner(RemoteRunner):
 
     @override
     def _after_stop(self, has_stopped: bool) -> None:
-        """If no other process uses the dict, the directory is no longer locked when this returns."""
+        """Stop what this program runs for the node, and disconnect. If no other process uses the dict, the directory is
+        no longer locked when this returns."""
         starting = self._starting
         self._starting = None
         if starting is not None:
             starting.close()
-        if self._in_program is not None:
-            self._in_program.close()
+        if self._node_in_program is not None:
+            self._node_in_program.close()
         for offer in list(self._offers.values()):
             offer.stop()
             if has_stopped:
@@ -466,11 +469,11 @@ class AttachedRunner(RemoteRunner):
     def _disconnect(self, seconds: float) -> None:
         """Close the connections to the node process. If no other program is attached to that process, wait up to
         `seconds` until it has released the directory."""
-        unused = self._unused
-        self._unused = None
-        left = self._link.left
+        first_sock = self._first_connection
+        self._first_connection = None
+        last_sock = self._link.left
         self._link.left = None
-        for sock in (unused, left):
+        for sock in (first_sock, last_sock):
             if sock is not None:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_WR)

@@ -50,7 +50,7 @@ SEND_TIMEOUT = 60.0
 STAND_BACK = 3.0
 """How long a program that has closed its node for another process waits before it starts one again, in seconds."""
 
-_KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
+_PASSED_ON = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
 """The `PYTHON...` environment variables that the new interpreter gets. Others could make it import the program's
 modules, or wait at a prompt."""
 
@@ -70,7 +70,7 @@ class _Channel:
 class NodeStart:
     """Starts a node process and waits for its first answer."""
 
-    _first: int  # the id of the process that forks the node process, and then exits
+    _forker_pid: int  # the id of the process that forks the node process, and then exits
 
     def __init__(
         self, command: list[str], directory: Directory, settings: msg.NodeSettings, source: Source | None
@@ -86,31 +86,31 @@ class NodeStart:
             if sys.platform == "win32":
                 raise NotImplementedError
             environment = {
-                name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _KEPT
+                name: text for name, text in os.environ.items() if not name.startswith("PYTHON") or name in _PASSED_ON
             }
             # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
             # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
-            theirs = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
+            child_fd = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
             try:
-                self._first = os.posix_spawn(
+                self._forker_pid = os.posix_spawn(
                     command[0],
                     [*command, str(self._path)],
                     environment | {"PYINSTALLER_SUPPRESS_SPLASH_SCREEN": "1"},
-                    file_actions=[(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)],
+                    file_actions=[(os.POSIX_SPAWN_DUP2, child_fd, stream_fd) for stream_fd in range(3)],
                     setsigmask=[],
                 )
             finally:
-                os.close(theirs)
+                os.close(child_fd)
             self._channel.theirs.close()
             package = Path(__file__).parents[2]
             folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
-            path = os.fsencode("\0".join(map(str, folders)))
+            import_path = os.fsencode("\0".join(map(str, folders)))
             # These errors mean that the new process has died. `is_over` will report the reason.
             with suppress(BrokenPipeError, ConnectionResetError):
                 # Not `socket.send_fds`, which ignores its flags.
-                lock = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", directory.lock.descriptors)
-                self._channel.ours.sendmsg([len(path).to_bytes(4, "big")], [lock], NO_SIGPIPE)
-                self._channel.ours.sendall(path + frame(msg.encode(settings)), NO_SIGPIPE)
+                lock_descriptors = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", directory.lock.descriptors)
+                self._channel.ours.sendmsg([len(import_path).to_bytes(4, "big")], [lock_descriptors], NO_SIGPIPE)
+                self._channel.ours.sendall(import_path + frame(msg.encode(settings)), NO_SIGPIPE)
         except BaseException:
             self._channel.close()
             raise
@@ -135,14 +135,14 @@ class NodeStart:
                 reraise_signal()
                 return False
         self.close()
-        printed, mark, reply = self._output.partition(ANSWER_MARK)
+        printed_output, mark, reply = self._output.partition(ANSWER_MARK)
         if mark:
             answer = msg.decode_from_node(reply)
             assert isinstance(answer, msg.Reply)
             if answer.error:
                 raise unpack(answer.error, answer.text)
-        elif printed:
-            why = printed.decode(errors="replace").strip()
+        elif printed_output:
+            why = printed_output.decode(errors="replace").strip()
             raise ReplidictError(f"{self._path}: the process that was to run the node has failed: {why}")
         return True
 
@@ -162,7 +162,7 @@ class NodeStart:
         """Close the socket. The node process keeps running if it has opened the node."""
         self._channel.close()
         with suppress(ChildProcessError):  # raised if the program has already reaped this child, or ignores SIGCHLD
-            os.waitpid(self._first, 0)
+            os.waitpid(self._forker_pid, 0)
 
 
 def reap(pid: int | None) -> None:
@@ -186,10 +186,10 @@ def node_command() -> list[str] | None:
         return None
     # `sys.executable` may be a server that embeds Python.
     version = "python{}.{}".format(*sys.version_info)
-    for each in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
-        if os.path.basename(each or "").startswith("python") and os.access(each, os.X_OK):
+    for interpreter in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
+        if os.path.basename(interpreter or "").startswith("python") and os.access(interpreter, os.X_OK):
             is_rolled_back = _OLD_SCRIPT.exists() and not (_SCRIPT / "__main__.py").exists()
-            return [each, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
+            return [interpreter, "-PS", str(_OLD_SCRIPT if is_rolled_back else _SCRIPT)]
     return None
 
 

@@ -65,13 +65,13 @@ def open_shared(
     """Open the node, and let programs attach. If that fails, the directory is released."""
     settings = process.settings
     try:
-        open_it = opener(settings, codec, source)
+        open_node = opener(settings, codec, source)
         if settings.address == NO_NETWORK and member_of(directory.path) not in (None, NO_NETWORK):
-            raise AttachOnlyError
+            raise AttachOnlyError  # the node has an address, which this program was not given
     except BaseException:
         directory.close()
         raise
-    runner = open_it(directory, repair_source=repair_source, shared=True)
+    runner = open_node(directory, repair_source=repair_source, shared=True)
     try:
         runner.share(process)
     except BaseException:
@@ -90,12 +90,12 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     path = Path(sys.argv[-1])
     os.chdir("/")  # so that the program's working directory can be removed or unmounted
     os.umask(0o077)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):  # raised on macOS, which reports "unlimited" but accepts less
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
-    source = RelayedSource() if settings.discover == [] else None
+    source = RelayedSource() if settings.discover == [] else None  # an empty list stands for a function
     repair_source = None if source is None else StarterSource(channel)
     process = NodeProcessState(settings, RelayedCodec() if settings.own_codec else None, source)
     lifetime = _Lifetime(process)
@@ -112,9 +112,9 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         channel.sendall(ANSWER_MARK + msg.encode(answer))
         channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too
     channel.detach()
-    nothing = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
-        os.dup2(nothing, number)
+        os.dup2(devnull, number)
     if runner is not None:
         lifetime.run(runner)
     os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
@@ -126,7 +126,7 @@ class _Lifetime:
     def __init__(self, process: NodeProcessState) -> None:
         self._process = process
         self._stop_by = inf
-        self._left: list[socket.socket] = []
+        self._closing_programs: list[socket.socket] = []
         """Connections to programs that are closing their dict. In each of these programs, `close` returns when the
         connection is closed. That happens when this process exits, or when another program turns out to be using the
         node."""
@@ -142,29 +142,29 @@ class _Lifetime:
         while runner.node.failure is None:
             with suppress(Empty):
                 message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
-                if isinstance(message, msg.GiveWay) and sys.platform != "win32":
+                if isinstance(message, msg.GiveWay) and sys.platform != "win32":  # pass the directory's lock on
                     lock = [os.dup(each) for each in runner.directory.lock.descriptors]
                     runner.directory.lock.handed_over()
                     runner.close()
                     socket.send_fds(sock, [b"!"], lock)
                     return
-                self._left.append(sock)
-                idle_deadline = clock() + (GRACE if message is None else 0.0)
+                self._closing_programs.append(sock)
+                idle_deadline = clock() + (GRACE if message is None else 0.0)  # None: the program has died
             users = runner.users()
             # After a stop signal, wait only for programs in the same control group. Those in other groups start a
             # new node process when this one exits.
             if self._stop_by < inf:
-                if clock() >= self._stop_by or _group("self") not in map(_group, users):
+                if clock() >= self._stop_by or _control_group("self") not in map(_control_group, users):
                     break
             elif users:
-                while self._left:
-                    self._left.pop().close()
+                while self._closing_programs:
+                    self._closing_programs.pop().close()
             elif clock() >= idle_deadline:
                 break
         runner.close()
 
 
-def _group(process: object) -> bytes:
+def _control_group(process: object) -> bytes:
     """Return the control group of a process. systemd stops all processes of a group together. Without control groups,
     returns the same value for every process."""
     try:

@@ -183,7 +183,7 @@ def test_a_node_stays_where_it_is_while_the_others_would_not_recognize_it(tmp_pa
 def test_a_node_that_joins_below_level_5_does_not_move(machines, monkeypatch):
     """A node of a cluster at feature level 4 can't move to a new address. A move would make its directory unreadable
     for release 0.4.0, to which the cluster may still be rolled back."""
-    monkeypatch.setattr(FeatureLevel, "_holds", lambda self, level: ["a member serves programs of 0.4.0"])
+    monkeypatch.setattr(FeatureLevel, "_reasons_for_holds", lambda self, level: ["a member serves programs of 0.4.0"])
     monkeypatch.setattr(FeatureLevel, "_may_cut_off_programs", lambda self: True)
     first, old, new = free_addresses(3)
     how = {"voter_count": 1, "discover": [first], **credentials()}

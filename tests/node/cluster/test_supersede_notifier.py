@@ -123,9 +123,9 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
 
     # The founder no longer connects to those addresses.
     clients = wire_of(joined).clients
-    last_client_number = clients._last
+    last_client_number = clients._last_number
     time.sleep(1)  # a founder that still looked for the old member would call five times
-    assert clients._last == last_client_number
+    assert clients._last_number == last_client_number
     assert "before the quorum was lost" not in caplog.text
 
 
@@ -193,7 +193,7 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     wait_until_stopped(back)
     other["k"] = 2
     founder["k"] = 2
-    wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
+    wait_until(lambda: wire_of(other).clients._last_number > 2, "it is looked at again")
     assert len(logged(caplog, logging.INFO, old.addresses[1], "now belongs to another cluster")) == 1
     other.close()
     late = old.open(1)

@@ -164,7 +164,7 @@ def test_serve_repairs_a_lost_log(tmp_path):
 def test_a_read_error_leads_to_a_repair(trio, monkeypatch):
     """A member repairs itself if its `mark` file or its database can't be read. If only the `member` file can't be
     read, there is no new repair."""
-    monkeypatch.setattr(steps, "REST", 0)  # allow more than one repair a day
+    monkeypatch.setattr(steps, "REPAIR_COOLDOWN", 0)  # allow more than one repair a day
     for name in ("mark", FILE_NAME, MEMBER):
         previous_record = (trio.path / REPAIR).exists() and (trio.path / REPAIR).read_text()
         make_unreadable(trio.path / name)
@@ -408,7 +408,7 @@ def test_one_repair_a_day(trio, monkeypatch):
         assert d["key"] == VALUE
     damage_database(trio.path)
     trio.refuses("less than a day ago.*new hardware")
-    monkeypatch.setattr(steps, "REST", 0.0)  # as if the day had passed
+    monkeypatch.setattr(steps, "REPAIR_COOLDOWN", 0.0)  # as if the day had passed
     assert trio.open()["key"] == VALUE
     assert len(list((trio.path / DAMAGED).rglob(FILE_NAME))) == 2
 

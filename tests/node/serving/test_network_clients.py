@@ -94,11 +94,11 @@ def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -
         client = RawClient(net, stranger, hosts[0])
         client.request(1)
         net.run(lambda: asked)
-        before = only_client_connection(hosts[0]).taken
+        before = only_client_connection(hosts[0]).sent_bytes
         net.pass_time(20)
 
         # About 40 pings in 20 seconds, each of 4 + 1 bytes.
-        assert 35 < (only_client_connection(hosts[0]).taken - before) / (4 + 1) < 45
+        assert 35 < (only_client_connection(hosts[0]).sent_bytes - before) / (4 + 1) < 45
         answer(hosts[0], asked[0][0], msg.DoneAnswer(1))
         net.run(lambda: client.read())
         # `net.run` returns the seconds that have passed.

@@ -253,7 +253,7 @@ def test_large_values_of_a_custom_codec_are_converted_one_at_a_time(tmp_path, mo
 
         def decode(self, data):
             if len(data) > request_handler.CONVERTED_MAX:
-                locked.append(handler._converting.locked())
+                locked.append(handler._conversion_lock.locked())
             return bytes(data)
 
     with cluster(tmp_path, 1, secret=SECRET, options=QUICK, timeout=60, codec=Codec()) as (node,):

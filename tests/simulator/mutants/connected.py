@@ -66,7 +66,7 @@ def a_read_index_never_falls() -> Replacements:
 @mutant("copy_feed 5", scenario=scenarios.a_rolled_back_log_has_grown_again)
 def compare_the_ids_of_terms() -> Replacements:
     """After a rollback, a process applies the entries of one log to the state of another."""
-    yield CopyFeed, "_other_log", lambda self, applied, term_id: None
+    yield CopyFeed, "_why_diverged", lambda self, applied, term_id: None
 
 
 @mutant("copy_feed 5", scenario=scenarios.a_rollback_is_met_on_a_lagging_node)
@@ -79,8 +79,8 @@ def no_writes_before_the_comparison() -> Replacements:
         original(self, process)
         process.term_id = term_id
 
-    original = CopyFeed._pass_on
-    yield CopyFeed, "_pass_on", pass_on
+    original = CopyFeed._forward_queued
+    yield CopyFeed, "_forward_queued", pass_on
 
 
 # -- twins ------------------------------------------------------------------------------------------------------------

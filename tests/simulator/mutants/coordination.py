@@ -43,9 +43,9 @@ def an_election_restarts_no_ttl() -> Replacements:
             self._last_sync = (0, self._engine.clock())
         original(self)
 
-    original = ClockKeeper._begin
+    original = ClockKeeper._take_over_if_new_term
     yield ClockKeeper, "set_from_leader", set_from_leader
-    yield ClockKeeper, "_begin", begin
+    yield ClockKeeper, "_take_over_if_new_term", begin
 
 
 @mutant("never early", 25)

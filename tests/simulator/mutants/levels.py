@@ -26,8 +26,8 @@ def wait_for_learners() -> Replacements:
         finally:
             self._engine.peers = peers
 
-    original = feature_level.FeatureLevel._raise
-    yield feature_level.FeatureLevel, "_raise", raise_level
+    original = feature_level.FeatureLevel._raise_if_ready
+    yield feature_level.FeatureLevel, "_raise_if_ready", raise_level
 
 
 @mutant("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
@@ -37,7 +37,7 @@ def a_release_that_is_not_known_is_the_first() -> Replacements:
     def known(peer: Peer) -> Release:
         return THIS
 
-    yield feature_level, "_known", known
+    yield feature_level, "_release_of", known
 
 
 @mutant("feature levels", 25)

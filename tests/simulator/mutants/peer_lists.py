@@ -74,7 +74,7 @@ def no_wait_once_the_cluster_exists() -> Replacements:
     on_connected = FounderCheck._on_connected
 
     def forgetful(self, address):
-        self._with_entries.clear()
+        self._members_with_entries.clear()
         on_connected(self, address)
 
     yield FounderCheck, "_on_connected", forgetful

@@ -53,7 +53,7 @@ def repair_only_listed_nodes() -> Replacements:
 @mutant("repair leader 2", scenario=scenarios.a_repair_needs_a_majority_without_the_member, nodes=2)
 def confirm_without_the_damaged_member() -> Replacements:
     """A node gives up its files although the cluster can't do without it."""
-    yield RepairCoordinator, "_is_confirmed", lambda *_: True
+    yield RepairCoordinator, "_has_majority_without", lambda *_: True
 
 
 @mutant("repair leader 3", scenario=scenarios.another_node_answers_the_callback)
@@ -88,8 +88,8 @@ def never_force_a_repair() -> Replacements:
     def forced(self, change):
         return make(self, replace(change, force=True) if isinstance(change, RemoveMember) else change)
 
-    make = RepairCoordinator._change
-    yield RepairCoordinator, "_change", forced
+    make = RepairCoordinator._begin_change
+    yield RepairCoordinator, "_begin_change", forced
 
 
 @mutant("repair leader", scenario=scenarios.a_reader_gets_no_vote)
@@ -125,7 +125,7 @@ def keep_the_damaged_files() -> Replacements:
 @mutant("repair 4", scenario=scenarios.a_successor_joins_only_once)
 def close_a_repair_before_running() -> Replacements:
     """A successor that loses its database joins again with the same id."""
-    yield steps.Repair, "_close", lambda self: setattr(self, "record", replace(self.record, stage="admitted"))
+    yield steps.Repair, "_finish", lambda self: setattr(self, "record", replace(self.record, stage="admitted"))
 
 
 @mutant("repair 4", scenario=scenarios.a_successor_joins_only_once)
@@ -137,7 +137,7 @@ def admit_no_voter_again() -> Replacements:
 @mutant("repair 5", scenario=scenarios.a_second_damage_is_not_repaired)
 def one_repair_a_day() -> Replacements:
     """A faulty disk gets its vote back again and again."""
-    yield steps, "REST", 0.0
+    yield steps, "REPAIR_COOLDOWN", 0.0
 
 
 @mutant("repair reads", scenario=scenarios.an_interrupted_repair_continues)

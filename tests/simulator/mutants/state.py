@@ -35,7 +35,7 @@ def no_fallback_after_a_kill() -> Replacements:
         if self.confirmed_at is not None or self.clock() >= self._leader_wait_until:
             self.show_copy()
 
-    yield RaftNode, "_show_if_due", show_if_due
+    yield RaftNode, "_allow_reads_if_ready", show_if_due
 
 
 @mutant("first reads", scenario=scenarios.a_reopened_node_waits_for_a_leader)
