@@ -428,6 +428,8 @@ def start_all(nodes: Iterable[Process]) -> None:
         if not node.alive:
             node.kill()
             node.start(wait=False)
+    for node in nodes:
+        node.wait_open()  # or a running node would spend its 30 s waiting for the others' interpreters to start
     ready = [node.submit("wait_ready", 30) for node in nodes]
     wait_for(ready)
     for each in ready:
