@@ -98,17 +98,17 @@ def read_small_file(path: Path) -> bytes:
 
 def write_atomically(path: Path, text: str) -> None:
     """Write a file atomically, so that a crash can't leave it half written. Raises `StorageError`."""
-    made = path.with_suffix(".new")
+    temporary = path.with_suffix(".new")
     try:
-        make_private(made)
-        made.write_text(text, encoding="utf-8")
-        sync(made)
-        made.replace(path)
+        make_private(temporary)
+        temporary.write_text(text, encoding="utf-8")
+        sync(temporary)
+        temporary.replace(path)
         sync(path.parent)
     except OSError as error:
         raise StorageError(f"{path}: could not be written: {error}") from error
     finally:
-        remove(made)
+        remove(temporary)
 
 
 def private(path: str, flags: int) -> int:

@@ -40,12 +40,12 @@ def make_backup(path: str | os.PathLike[str], write: Callable[[Path, Path], Snap
     """
     try:
         with new_file(path) as (temporary, target):
-            made = write(temporary, target)
+            snapshot = write(temporary, target)
     except FileExistsError:
         raise
     except OSError as error:
         raise not_made(Path(path), error) from error
-    return Backup(target, made.revision, made.index, made.keys, made.size)
+    return Backup(target, snapshot.revision, snapshot.index, snapshot.keys, snapshot.size)
 
 
 def not_made(target: Path, error: BaseException | str) -> ReplidictError:

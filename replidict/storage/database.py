@@ -68,9 +68,9 @@ class NodeConnection(sqlite3.Connection):
                     wal.release()
                 except OSError as error:
                     wal.must_stay = True
-                    logger.warning("%s: could not write its mark: %s. %s", self.file, error, file_advice())
+                    logger.warning("%s: could not write its high-water mark: %s. %s", self.file, error, file_advice())
                 if wal.must_stay:
-                    with suppress(sqlite3.Error):  # the failure that keeps the log has been reported
+                    with suppress(sqlite3.Error):  # the failure that set `must_stay` was already reported
                         afterwards.enter_context(_keeping_wal(self.file))
             super().close()
 
@@ -108,7 +108,7 @@ def connect(
     with index_lock(file), refusing(file), ExitStack() as until_emptied, ExitStack() as on_failure:
         free, reserve = disk_space.reserve_of(file.parent)
         if free - disk_space.ballast_size(file.parent) < reserve:
-            # Even reading needs room for SQLite's index. `Store` takes back the rest.
+            # The disk is nearly full, and even reading needs room for SQLite's index. So give up the reserved space.
             disk_space.release_ballast(file.parent)
         if has_wal := wal_of(file).exists():
             reader = until_emptied.enter_context(_keeping_wal(file))
@@ -123,7 +123,7 @@ def connect(
         )
         db.file = file
         on_failure.callback(db.close)
-        synchronous = 2 if durability == "fsync" else 1
+        synchronous = 2 if durability == "fsync" else 1  # FULL or NORMAL
         pragmas = [("journal_mode", "WAL", "wal"), ("synchronous", synchronous, synchronous)]
         if FSYNC_STOPS_IN_CACHE:
             # Checkpoints only need their writes kept in order. For commits, see `WriteAheadLog.finish_commit`.

@@ -56,7 +56,7 @@ A_COPY = "This directory is a copy, and is not damaged: "
 """How the file `DIVERGED` begins if the directory was refused as a copy of a member's. See `refused_copy`."""
 
 _ID = re.compile(b"[0-9a-f]{32}")
-_LOOKUP_ATTEMPTS = 3  # how often a lookup reads a file that keeps changing
+_READ_ATTEMPTS = 3  # how often `_read_unlocked` reads a file that keeps changing
 
 T = TypeVar("T")
 
@@ -122,10 +122,10 @@ class Directory:
         try:
             if self.path.exists() and not self.path.is_dir():
                 raise StorageError(f"{self.path} is not a directory: give the path of a directory for this node alone")
-            new = [each for each in (self.path, *self.path.parents) if not each.exists()]
+            new_directories = [directory for directory in (self.path, *self.path.parents) if not directory.exists()]
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for each in new:
-                sync_name(each)
+            for directory in new_directories:
+                sync_name(directory)
             self.lock = DirectoryLock(self.path, handed_over)
         except BlockingIOError as error:
             raise in_use(self.path) from error
@@ -142,9 +142,9 @@ class Directory:
         It is stored until the node has joined. If the join is interrupted, the next attempt uses the same id, because
         the cluster may already have admitted the node. Raises `StorageError`.
         """
-        known = read_small_file(self.joining)
-        if _ID.fullmatch(known):  # an earlier release may have left it half written
-            return known.decode()
+        stored_id = read_small_file(self.joining)
+        if _ID.fullmatch(stored_id):  # an earlier release may have left it half written
+            return stored_id.decode()
         node_id = uuid.uuid4().hex
         write_atomically(self.joining, node_id)
         return node_id
@@ -171,9 +171,9 @@ class Directory:
         self.check_notes()
         if file.exists():
             return False
-        for left in (wal, self.mark, self.path / MEMBER):
-            if left.exists():
-                finding = f"{file} is missing, but {left.name} is there: the node's data was partly removed"
+        for leftover in (wal, self.mark, self.path / MEMBER):
+            if leftover.exists():
+                finding = f"{file} is missing, but {leftover.name} is there: the node's data was partly removed"
                 damage = DamagedStorageError(f"{finding}. {damage_advice(self.path)}")
                 damage.finding = finding
                 raise damage
@@ -183,12 +183,12 @@ class Directory:
                 f"a backup was being restored to {self.path} and did not finish: restore it again, or remove "
                 f"{restoring.name} to begin with an empty dict"
             )
-        beginning = begin()
+        initial_state = begin()
         temporary = restoring if fill is not None else self.path / f"{FILE_NAME}.new"
         try:
             with new_database(temporary) as db:
                 schema.create(db)
-                write_initial_metadata(db, address, beginning)
+                write_initial_metadata(db, address, initial_state)
                 if fill is not None:
                     fill(db)
                 db.execute("PRAGMA journal_mode = WAL")  # later, this would take a journal and four syncs
@@ -226,12 +226,12 @@ def identity_of(path: Path) -> schema.Identity | None:
         (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
         return msgspec.msgpack.decode(data, type=schema.Identity)
 
-    return _look_up(path, read)
+    return _read_unlocked(path, read)
 
 
 def level_of(path: Path) -> int:
     """Return the feature level of the file in a directory, or 0 if it can't be read. This does not lock it."""
-    return _look_up(path, lambda db: schema.FileFormat(db).level) or 0
+    return _read_unlocked(path, lambda db: schema.FileFormat(db).level) or 0
 
 
 def size_limit_of(path: Path) -> int | None:
@@ -241,12 +241,12 @@ def size_limit_of(path: Path) -> int | None:
         row = db.execute("SELECT data FROM kept WHERE name = ?", (LIMIT_ROW,)).fetchone()
         return None if row is None else decode_limit(row[0]).bytes
 
-    return _look_up(path, read)
+    return _read_unlocked(path, read)
 
 
-def _look_up(path: Path, read: Callable[[sqlite3.Connection], T]) -> T | None:
+def _read_unlocked(path: Path, read: Callable[[sqlite3.Connection], T]) -> T | None:
     """Call `read` with the file in a directory, and again if a node changes it meanwhile. Returns None if it fails."""
-    for _ in range(_LOOKUP_ATTEMPTS):
+    for _ in range(_READ_ATTEMPTS):
         try:
             with reading_database(path / FILE_NAME) as db:
                 return read(db)
@@ -303,9 +303,9 @@ def refused_copy(directory: Path, text: str) -> StorageError:
 
 def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: InitialState) -> None:
     """Write the first rows of a new node's table `fact`, such as its identity, its vote and its members."""
-    known = named_among([*beginning.members.voters, *beginning.members.learners], address)
+    own_name = named_among([*beginning.members.voters, *beginning.members.learners], address)
     metadata = {
-        "identity": schema.Identity(beginning.cluster_id, beginning.node_id, known),
+        "identity": schema.Identity(beginning.cluster_id, beginning.node_id, own_name),
         "vote": schema.Vote(),
         "applied": schema.Applied(),
         "log_start": schema.LogStart(),

@@ -40,7 +40,7 @@ READER_PAUSES = (0.001, 0.01, 0.05, 0.2)
 
 
 def is_locked(directory: Path) -> bool:
-    """Whether a process, possibly this one, has the node in this directory open (rule 4)."""
+    """Whether a process, possibly this one, has the node in this directory open."""
     try:
         with (directory / NAME).open("rb") as file:
             lock(file.fileno(), shared=True)
@@ -117,16 +117,16 @@ class DirectoryLock:
         Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
         self._file = directory / NAME
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
-        self._taken_over = False
-        self._logged = False
+        self._has_seen_rival = False
+        self._has_warned = False
         _locks[self] = None
         if handed_over:
             return
         try:
             if not OPEN_FILES_STAY:  # on Windows, an open file can't be removed, so locking the file is enough
                 self._hold(directory, os.O_RDONLY | DIRECTORY, only_if_possible=True)
-            while not self._is_in_place():
-                while len(self._held) > 1:
+            while not self._is_in_place():  # the lock file may be removed just as it is locked
+                while len(self._held) > 1:  # keep only the directory's lock
                     self._held.pop().close()
                 self._hold_file()
         except BaseException:
@@ -174,6 +174,7 @@ class DirectoryLock:
         self._held.append(file)
 
     def _is_in_place(self) -> bool:
+        """Whether the file that was locked last is still the one at the lock file's path."""
         if OPEN_FILES_STAY:
             return bool(self._held)
         try:
@@ -192,8 +193,8 @@ class DirectoryLock:
         try:
             self._hold(self._file, os.O_RDWR | os.O_CREAT)
         except BlockingIOError as error:
-            if not self._taken_over:  # perhaps it is `replidict inspect`, which soon releases the lock
-                self._taken_over = True
+            if not self._has_seen_rival:  # perhaps it is `replidict inspect`, which soon releases the lock
+                self._has_seen_rival = True
                 return
             raise StorageError(
                 f"{self._file} was removed while this node ran, and another process created and locked another: two "
@@ -201,13 +202,13 @@ class DirectoryLock:
             ) from error
         except OSError as error:
             # Log this only once, because `check` is called every second. `OpenFiles` reports a missing directory.
-            if not self._logged and not isinstance(error, FileNotFoundError):
-                self._logged = True
+            if not self._has_warned and not isinstance(error, FileNotFoundError):
+                self._has_warned = True
                 logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
             return
-        self._logged = False
-        self._taken_over = False
-        self._held.pop(1).close()
+        self._has_warned = False
+        self._has_seen_rival = False
+        self._held.pop(1).close()  # the removed file
         logger.warning(
             "%s was removed while this node ran; it was recreated and locked again. %s", self._file, LOCK_ADVICE
         )

@@ -71,19 +71,19 @@ class DiskSpace:
         """Return how many bytes of values can still be stored. If that is not well above `needed`, `give_way` may first
         delete files (see `LogKeeper`). `bytes_behind` is the size of the changes that the state table still lacks.
         Raises `OSError` or `sqlite3.Error`."""
-        left = None
+        value_room = None
         if self._file is not None:
-            with _unless_out_of_reach():
-                promised = 2 * bytes_behind  # a value is written twice (see `room`)
+            with _skipped_if_inaccessible():
+                pending_bytes = 2 * bytes_behind  # a value is written twice (see `room`)
                 free, self.reserve = room(self._db, self._file, log_reusable)
-                if give_way(2 * (needed + promised - free)):
+                if give_way(2 * (needed + pending_bytes - free)):
                     free, _ = room(self._db, self._file, log_reusable)
-                left = free - promised
-                self._adjust_ballast(self._file, promised)
-                self._tail_bytes = HEADROOM + MEASURE_EVERY + promised
+                value_room = free - pending_bytes
+                self._adjust_ballast(self._file, pending_bytes)
+                self._tail_bytes = HEADROOM + MEASURE_EVERY + pending_bytes
                 self.hold_tail()
-        self.room = left
-        available = inf if left is None else left
+        self.room = value_room
+        available = inf if value_room is None else value_room
         self.unmeasured = min(available, MEASURE_EVERY)
         return available
 
@@ -91,7 +91,7 @@ class DiskSpace:
         """Whether a transaction that changes this many pages leaves the reserve free, as far as is known. Call this
         inside a `writing` block."""
         if self._file is not None:
-            with _unless_out_of_reach():
+            with _skipped_if_inaccessible():
                 free, reserve = reserve_of(self._file.parent)
                 pages, _, page_bytes = count_pages(self._db)
                 if min(changed_pages, pages) * page_bytes > free - reserve:
@@ -117,7 +117,7 @@ class DiskSpace:
     def look_again(self) -> None:
         """Release the ballast if the disk has filled up since it was measured. Call this inside a `writing` block."""
         if self._file is not None:
-            with _unless_out_of_reach():
+            with _skipped_if_inaccessible():
                 directory = self._file.parent
                 if shutil.disk_usage(directory).free < self.reserve:
                     self.nearly_full = True
@@ -160,19 +160,21 @@ class DiskSpace:
             self._is_released = True
             release_ballast(self._file.parent)
 
-    def _adjust_ballast(self, file: Path, promised: int) -> None:
+    def _adjust_ballast(self, file: Path, pending_bytes: int) -> None:
         """Resize the ballast, and find out whether writes need it."""
         free, reserve = reserve_of(file.parent)
-        size = self._db.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchone()[0]
-        promised += max(size - file.stat().st_size, 0)  # values that are only in the write-ahead log
-        self._ballast_bytes = min(reserve, 2 * (size + promised)) + promised
-        held = resize_ballast(file.parent, self._ballast_bytes)
-        self.nearly_full = free - held < reserve + held
+        database_bytes = self._db.execute(
+            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+        ).fetchone()[0]
+        pending_bytes += max(database_bytes - file.stat().st_size, 0)  # values that are only in the write-ahead log
+        self._ballast_bytes = min(reserve, 2 * (database_bytes + pending_bytes)) + pending_bytes
+        ballast_bytes = resize_ballast(file.parent, self._ballast_bytes)
+        self.nearly_full = free - ballast_bytes < reserve + ballast_bytes
         self.is_exhausted = free < HEADROOM
 
 
 @contextmanager
-def _unless_out_of_reach() -> Iterator[None]:
+def _skipped_if_inaccessible() -> Iterator[None]:
     """Skip the rest of a measurement if the directory can't be examined, unless its disk has failed. `OpenFiles`
     reports a directory that was removed or renamed."""
     try:
@@ -198,8 +200,8 @@ class Forecast:
             self._hours.append((now, room))
         while len(self._hours) > 1 and self._hours[1][0] <= now - DAY:
             self._hours.popleft()
-        since, before = self._hours[0]
-        filled = before - room if now - since >= DAY else 0
+        since, room_then = self._hours[0]
+        filled = room_then - room if now - since >= DAY else 0  # bytes in the last day
         lasts_a_week = room > 0 and room >= 7 * filled
         if now < self._silent_until or lasts_a_week:
             return None
@@ -251,11 +253,13 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     growth = max(0, pages * page_bytes - file.stat().st_size)  # how much the file will grow at the next checkpoint
     log = file.with_name(f"{file.name}-wal")
     reusable_log = log.stat().st_size if log_reusable and log.exists() else 0
-    less, more = sorted((unused * page_bytes, reusable_log))
+    smaller_reusable, larger_reusable = sorted((unused * page_bytes, reusable_log))
     available = free - growth - reserve
-    if less + available <= more:  # one copy fits into reused space, so only the other takes any from the disk
-        return less + available, reserve
-    return (less + more + available) // 2, reserve
+    if (
+        smaller_reusable + available <= larger_reusable
+    ):  # one copy fits into reused space, so only the other takes any from the disk
+        return smaller_reusable + available, reserve
+    return (smaller_reusable + larger_reusable + available) // 2, reserve
 
 
 def count_pages(db: sqlite3.Connection, name: str = "main") -> tuple[int, int, int]:
@@ -312,20 +316,20 @@ def ballast_size(directory: Path) -> int:
 def resize_ballast(directory: Path, wanted: int) -> int:
     """Make the ballast hold about `wanted` bytes, or as many as the disk has. Returns how many it holds."""
     wanted += -wanted % BALLAST_STEP
-    held = ballast_size(directory)
-    if wanted <= held <= 2 * wanted:
-        return held
+    current = ballast_size(directory)
+    if wanted <= current <= 2 * wanted:
+        return current
     with ignoring(OSError):
         descriptor = os.open(directory / BALLAST, os.O_RDWR | os.O_CREAT | BINARY, 0o600)
         try:
-            os.ftruncate(descriptor, min(held, wanted))
-            # Other programs take whatever is left. But the file system may need a few blocks for its own records.
-            available = held + shutil.disk_usage(directory).free
-            for left in range(0, 5 * BLOCK, BLOCK):
+            os.ftruncate(descriptor, min(current, wanted))
+            # Take all free space if necessary. The file system may need a few blocks itself, so retry with a margin.
+            available = current + shutil.disk_usage(directory).free
+            for margin in range(0, 5 * BLOCK, BLOCK):
                 with ignoring(OSError):
-                    possible = min(wanted, available - left)
-                    if possible > held:
-                        allocate(descriptor, possible)
+                    size = min(wanted, available - margin)
+                    if size > current:
+                        allocate(descriptor, size)
                     break
         finally:
             os.close(descriptor)

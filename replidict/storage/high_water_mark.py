@@ -49,8 +49,8 @@ class HighWaterMark:
 
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         """Open or create the file. Raises `OSError`."""
-        self._noted: tuple[schema.Vote, int] | None = None
-        self._synced: tuple[schema.Vote, int] | None = None
+        self._last_noted: tuple[schema.Vote, int] | None = None
+        self._last_synced: tuple[schema.Vote, int] | None = None
         self._descriptor = os.open(path, flags | BINARY, 0o600)
         try:
             slots = [self._read(_SLOT, slot * _SECTOR) for slot in (0, 1)]
@@ -77,7 +77,7 @@ class HighWaterMark:
 
     @property
     def has_slot_of_wal(self) -> bool:
-        """Whether the slots are as recent as what was read about the write-ahead log (rule 5)."""
+        """Whether the slots are as recent as what was read about the write-ahead log."""
         return self._number >= self._wal_slot
 
     def _read(self, form: struct.Struct, offset: int) -> tuple[int, ...]:
@@ -99,7 +99,7 @@ class HighWaterMark:
 
     def note(self, vote: schema.Vote, last_index: int) -> None:
         """Record that this vote and the log up to `last_index` are on disk. Raises `OSError`."""
-        self._noted = vote, last_index
+        self._last_noted = vote, last_index
         number = self._number + 1
         self._number = number
         data = _SLOT.pack(number, vote.term, vote.cuts, last_index, fingerprint(vote.voted_for))
@@ -114,13 +114,13 @@ class HighWaterMark:
     def note_wal(self, size: int, copied_index: int = 0) -> None:
         """Durably record `wal_bytes` and `copied_index`, if they have changed. With `EXACT`, what `note` has recorded
         becomes durable, too. Raises `OSError`."""
-        is_stale = copied_index == EXACT and self._noted != self._synced
+        is_stale = copied_index == EXACT and self._last_noted != self._last_synced
         if is_stale or (size, copied_index) != (self.wal_bytes, self.copied_index):
             self.wal_bytes = size
             self.copied_index = copied_index
             self._write(_WAL_AT, _WAL.pack(size, copied_index), _WAL_SLOT.pack(self._number))
             sync_descriptor(self._descriptor)
-            self._synced = self._noted
+            self._last_synced = self._last_noted
 
     def _write(self, offset: int, one: bytes, other: bytes) -> None:
         """Write two records, each followed by its checksum."""

@@ -69,7 +69,7 @@ class _RunRecord(msgspec.Struct):
     limits: dict[str, int | None] = {}
     """The `LIMITS` with which a program last ran the node, if that has no address."""
     is_closed: bool = False
-    """Whether the node was closed at `written_at` (rule 6)."""
+    """Whether the node was closed at `written_at`."""
 
 
 class LastRun:
@@ -80,44 +80,44 @@ class LastRun:
         self._path = directory / NAME
         self._clock = clock
         self._known_boot = boot_id is not None
-        self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
+        self._create_flag = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         node = store.member.identity.cluster_id, store.member.identity.node_id
         run = _RunRecord(boot_id or "", node, _inode(directory))
         self._run = run
-        last = _read(self._path)
-        if last is not None:
-            self._take_over(last, store)
+        previous_run = _read(self._path)
+        if previous_run is not None:
+            self._take_over(previous_run, store)
         self.dead_leases = [range(*each) for each in run.leases]
-        """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
+        """The ranges of lease ids that belong to earlier processes of this node."""
 
-    def _take_over(self, last: _RunRecord, store: Store) -> None:
+    def _take_over(self, previous: _RunRecord, store: Store) -> None:
         """Copy what is still valid from the record of the previous run."""
         run = self._run
-        run.limits = last.limits
-        if self._known_boot and self._is_from_this_boot(last):
-            covers_log = self._covers(last, store)
-            is_same_directory = last.directory == run.directory
+        run.limits = previous.limits
+        if self._known_boot and self._is_from_this_boot(previous):
+            covers_log = self._covers_log(previous, store)
+            is_same_directory = previous.directory == run.directory
             if covers_log:
-                run.term = last.term
-                run.offset = last.offset
+                run.term = previous.term
+                run.offset = previous.offset
             if is_same_directory:
-                run.leases = last.leases
+                run.leases = previous.leases
             # Outside Linux, an earlier release leaves the file as it is. Its entries in the log show that it has run.
             if is_same_directory and covers_log:
-                run.wait_for_programs = last.wait_for_programs
-        elif last.is_closed and last.node == run.node and self._covers(last, store):
-            self._go_on_from(last)
+                run.wait_for_programs = previous.wait_for_programs
+        elif previous.is_closed and previous.node == run.node and self._covers_log(previous, store):
+            self._go_on_from(previous)
 
     def _is_from_this_boot(self, last: _RunRecord) -> bool:
         return (last.boot_id, last.node) == (self._run.boot_id, self._run.node) and last.written_at <= self._clock()
 
     @staticmethod
-    def _covers(last: _RunRecord, store: Store) -> bool:
-        """Whether the recorded offset is valid for all entries in the log (rule 2)."""
+    def _covers_log(last: _RunRecord, store: Store) -> bool:
+        """Whether the recorded offset is valid for all entries in the log, because none is of a later term."""
         return store.log.last_term <= last.term <= store.member.term
 
     def _go_on_from(self, last: _RunRecord) -> None:
-        """Set the offset as if no time had passed since the node was closed (rule 6)."""
+        """Set the offset as if no time had passed since the node was closed."""
         if last.offset is not None:
             self._run.term = last.term
             self._run.offset = last.offset + floor(last.written_at * 1000) - ceil(self._clock() * 1000)
@@ -128,7 +128,7 @@ class LastRun:
         return self._run.offset
 
     def note_offset(self, term: int, offset: int, tolerance: int = 0) -> None:
-        """Record the offset that is valid in this term (rule 2). To save writes, the recorded offset may be too small
+        """Record the offset that is valid in this term. To save writes, the recorded offset may be too small
         by up to twice `tolerance` milliseconds."""
         run = self._run
         if run.term != term or run.offset is None or not 0 <= offset - run.offset <= 2 * tolerance:
@@ -157,7 +157,7 @@ class LastRun:
         self._write()
 
     def note_limits(self, options: Options) -> None:
-        """Record the limits with which a program runs the node (rule 5)."""
+        """Record the limits with which a program runs the node."""
         self._run.limits = {name: getattr(options, name) for name in LIMITS}
         self._write()
 
@@ -170,8 +170,8 @@ class LastRun:
         """Overwrite the file in place. If that fails, delete it, because an outdated offset could expire keys early."""
         if _inode(self._path.parent) != self._run.directory:
             return  # the directory may have been replaced by that of another node
-        create = self._create
-        self._create = 0
+        create = self._create_flag
+        self._create_flag = 0
         self._run.written_at = self._clock()
         data = msgspec.json.encode(self._run).ljust(SIZE)
         try:

@@ -54,17 +54,17 @@ class OpenFiles:
         self._checked: tuple[int, int, int] | None = None  # the directory's device, inode and change time
 
     def check_quickly(self) -> None:
-        """Like `check`, but with a single system call if the directory has not changed (rule 1)."""
+        """Like `check`, but with a single system call if the directory has not changed."""
         try:
-            found = os.stat(self._directory)
+            status = os.stat(self._directory)
         except OSError:
             self.check()
             return
-        current = found.st_dev, found.st_ino, found.st_ctime_ns
+        current = status.st_dev, status.st_ino, status.st_ctime_ns
         if current != self._checked:
-            recent = abs(time.time_ns() - found.st_ctime_ns) < RECENT_NS
+            is_too_recent = abs(time.time_ns() - status.st_ctime_ns) < RECENT_NS
             self.check()
-            self._checked = None if recent else current
+            self._checked = None if is_too_recent else current  # times are rounded, so another change may not show
 
     def check(self) -> None:
         """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path."""
@@ -140,7 +140,7 @@ class PathListener:
 
 
 def refuse_if_lost(directory: Path) -> None:
-    """Raise `StorageError` if a node that has lost its files still runs at this path (rule 3)."""
+    """Raise `StorageError` if a node that has lost its files still runs at this path."""
     if sys.platform == "linux":
         with ignoring(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
             sock.settimeout(ANSWER_WITHIN)

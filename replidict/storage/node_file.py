@@ -141,7 +141,7 @@ class NodeFile:
                 self.mark.note_applied(index, term_id)
             except OSError as error:
                 if error.errno not in NO_ROOM:
-                    self.fail_to("write its mark", error)
+                    self.fail_to("write its high-water mark", error)
 
     # -- the write-ahead log ----------------------------------------------------------------------------------------
 
@@ -169,20 +169,23 @@ class NodeFile:
             return is_complete
 
     def _fit_into_file(self, spare_frames: int) -> None:
-        """Prepare a checkpoint on a disk that has no space to give. Remove unused pages if the file is too short for
-        them. If it is longer, turn its tail into unused pages, because the checkpoint would cut it off."""
+        """Make the database match the length of its file, before a checkpoint on a disk that is completely full.
+
+        If the file is too short, remove unused pages, because it can't grow. If it is longer, turn the extra space into
+        unused pages, because the checkpoint would cut it off. `spare_frames` is the room left in the write-ahead log.
+        """
         pages_left = self.space.pages_left()
         _, unused, _ = count_pages(self.db)
         headroom = HEADROOM // self.page_bytes
-        excess = min(-pages_left, unused, spare_frames // MOVE_FRAMES)
-        wanted = min(headroom, unused + pages_left - OTHER_PAGES, spare_frames - OTHER_PAGES)
-        if excess > 0:
+        pages_to_remove = min(-pages_left, unused, spare_frames // MOVE_FRAMES)
+        wanted_unused = min(headroom, unused + pages_left - OTHER_PAGES, spare_frames - OTHER_PAGES)
+        if pages_to_remove > 0:
             self.db.execute("BEGIN IMMEDIATE")
-            for _ in range(excess):
+            for _ in range(pages_to_remove):
                 self.db.execute("PRAGMA incremental_vacuum(1)").fetchall()
-        elif wanted > unused:  # inserting and deleting a long row leaves unused pages
+        elif wanted_unused > unused:  # inserting and deleting a long row leaves unused pages
             self.db.execute("BEGIN IMMEDIATE")
-            self.db.execute("INSERT INTO fact VALUES ('headroom', zeroblob(?), 0)", (wanted * self.page_bytes,))
+            self.db.execute("INSERT INTO fact VALUES ('headroom', zeroblob(?), 0)", (wanted_unused * self.page_bytes,))
             self.db.execute("DELETE FROM fact WHERE name = 'headroom'")
         else:
             return

@@ -177,8 +177,8 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     """
     check_is_node(path)
     file = path / FILE_NAME
-    note = path / directory.SUPERSEDED
-    diverged = path / directory.DIVERGED
+    superseded_note = path / directory.SUPERSEDED
+    diverged_note = path / directory.DIVERGED
     try:
         damage = None
         needless_damage = None
@@ -187,15 +187,16 @@ def inspect(path: Path, last: int = 0) -> Inspected:
                 check_outside(file, synced=not is_unsynced(path))
         except StorageError as error:
             damage = str(error)
-        sizes = [size_of(file), size_of(wal_of(file))]
-        written = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
+        file_bytes = size_of(file)
+        wal_bytes = size_of(wal_of(file))
+        written_at = max(each.stat().st_mtime for each in (file, wal_of(file), path / "mark") if each.exists())
         mark = _readable_mark(path)
         with reading_database(file, has_lock=True) as db:
-            number = schema.format_of(db)
-            if number > schema.LATEST:
-                check_format(number, file)
+            file_format = schema.format_of(db)
+            if file_format > schema.LATEST:
+                check_format(file_format, file)
             metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
-            first, last_index, last_term, committed, entries = _log(db, number, metadata["log_start"], last)
+            first_index, last_index, last_term, committed, entries = _log(db, file_format, metadata["log_start"], last)
             committed = max(committed, metadata["applied"].index)
             settled, between = _configurations(db, metadata["members"], committed)
             level = _level(db, committed)
@@ -209,18 +210,18 @@ def inspect(path: Path, last: int = 0) -> Inspected:
                 except StorageError as error:
                     damage = str(error)
             digest = machine.digested[1] or None
-            if damage is None:
+            if damage is None:  # apply the rest of the log, to learn the last revision
                 with suppress(StorageError):  # an entry of release 0.1.0 may need the program's codec
-                    for index, _, command, *_ in log_rows(db, number, machine.applied_index + 1, last_index):
+                    for index, _, command, *_ in log_rows(db, file_format, machine.applied_index + 1, last_index):
                         machine.apply(index, command)
-                    machine.take_changes()
+                    machine.take_changes()  # they are not needed
             machine.items.clear()  # `recover` reads more disks before the next garbage collection
-            why = read_note(diverged) if diverged.exists() else ""
+            diverged_reason = read_note(diverged_note) if diverged_note.exists() else ""
             refused_copy = None
-            if directory.is_about_copy(why):
-                refused_copy = why
-            elif why and not damage:
-                damage = why
+            if directory.is_about_copy(diverged_reason):
+                refused_copy = diverged_reason
+            elif diverged_reason and not damage:
+                damage = diverged_reason
             identity = metadata["identity"]
             pins = _pins(db)
     except (KeyError, TypeError, struct.error, *FAILURES) as error:  # damage can change the type of a column
@@ -237,14 +238,14 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         members=(settled, *between)[-1],
         settled=settled,
         between=between,
-        first_index=first,
+        first_index=first_index,
         last_index=last_index,
         last_term=last_term,
         committed=committed,
         entries=entries,
-        written=written,
-        file_bytes=sizes[0],
-        wal_bytes=sizes[1],
+        written=written_at,
+        file_bytes=file_bytes,
+        wal_bytes=wal_bytes,
         feature_level=level,
         digest=digest,
         damage=damage,
@@ -252,7 +253,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
         refused_copy=refused_copy,
         addresses=pins.addresses | {identity.node_id: identity.address},
         roster=pins.roster,
-        superseded=read_note(note) if note.exists() else None,
+        superseded=read_note(superseded_note) if superseded_note.exists() else None,
         marked=mark is not None and mark.is_readable,
         unsynced=is_unsynced(path),
         recovered=metadata.get("recovered"),
@@ -292,14 +293,14 @@ def _readable_mark(path: Path) -> HighWaterMark | None:
 
 
 def _log(
-    db: sqlite3.Connection, number: int, start: schema.LogStart, last: int
+    db: sqlite3.Connection, file_format: int, start: schema.LogStart, last: int
 ) -> tuple[int, int, int, int, list[Entry]]:
     """Return the log's first index, its last index and term, its highest commit index, and its `last` entries."""
     first, last_index, committed = db.execute("SELECT min(idx), max(idx), max(committed) FROM log").fetchone()
     if first is None:
         return start.index + 1, start.index, start.term, 0, []
     (last_term,) = db.execute("SELECT term FROM log WHERE idx = ?", (last_index,)).fetchone()
-    entries = [Entry(*row[:3]) for row in log_rows(db, number, last_index + 1 - last, last_index)]
+    entries = [Entry(*row[:3]) for row in log_rows(db, file_format, last_index + 1 - last, last_index)]
     return first, last_index, last_term, committed, entries
 
 
@@ -462,7 +463,7 @@ class Survivors:
 
     @property
     def certain(self) -> bool:
-        """Whether it is certain that no acknowledged write is lost, unless a disk is an older copy (rule 6)."""
+        """Whether it is certain that no acknowledged write is lost, unless a disk is an older copy."""
         return all(2 * here > voters for here, voters in self._voter_counts())
 
     @property
@@ -473,13 +474,13 @@ class Survivors:
 
     def _voter_counts(self) -> list[tuple[int, int]]:
         """For each configuration that may be the last committed one, return the number of voters whose disks can be
-        relied on (rule 6), and the total number of voters.
+        relied on, and the total number of voters.
 
         There are at most two such configurations, because one is committed before the next is appended.
         """
-        known = [self.furthest.settled, *self.furthest.between][-2:]
-        marked = [node for node in self.nodes if node.marked and not node.unsynced]
-        return [(len(_voters(members, marked)), len(members.voters)) for members in known]
+        configurations = [self.furthest.settled, *self.furthest.between][-2:]
+        reliable_nodes = [node for node in self.nodes if node.marked and not node.unsynced]
+        return [(len(_voters(members, reliable_nodes)), len(members.voters)) for members in configurations]
 
     @property
     def unconfirmed(self) -> int:
@@ -501,14 +502,14 @@ class Survivors:
                 return StorageError(f"{node.path} may lack acknowledged writes. {node.refused_copy}")
         if self.chosen.superseded is not None:
             return RemovedError(f"{self.chosen.path} must not be used again. {self.chosen.superseded}")
-        seen: dict[str, Inspected] = {}
+        disks_by_node_id: dict[str, Inspected] = {}
         for node in self.nodes:
             if node.identity.cluster_id != self.chosen.identity.cluster_id:
-                done = self.chosen.recovered
-                if done is not None and done.cluster_id == node.identity.cluster_id:
+                recovery = self.chosen.recovered
+                if recovery is not None and recovery.cluster_id == node.identity.cluster_id:
                     return ReplidictError(
-                        f"{self.chosen.path} was recovered already, on {done.at}: start it, and have the others join "
-                        "with empty directories"
+                        f"{self.chosen.path} was recovered already, on {recovery.at}: start it, and have the others "
+                        "join with empty directories"
                     )
                 return ReplidictError(
                     f"{node.path} belongs to the cluster {node.identity.cluster_id}, and {self.chosen.path} to "
@@ -519,8 +520,10 @@ class Survivors:
                     f"{node.path} has another history than {self.chosen.path}, and each may have writes that the other "
                     "lacks. Keep both, and name only the directories of the history that you choose"
                 )
-            if (same := seen.setdefault(node.identity.node_id, node)) is not node:
-                return ReplidictError(f"{same.path} and {node.path} are copies of one node: leave one of them out")
+            if (first_disk := disks_by_node_id.setdefault(node.identity.node_id, node)) is not node:
+                return ReplidictError(
+                    f"{first_disk.path} and {node.path} are copies of one node: leave one of them out"
+                )
         if self.furthest.lacks_data and not self.furthest.last_index:
             return ReplidictError(
                 f"{self.furthest.path} has no data: its node had joined the cluster, but stopped before it received "
@@ -546,25 +549,29 @@ class Survivors:
         """
         if (refusal := self.refusal()) is not None:
             raise refusal
-        old = self.chosen.identity
-        before = self.chosen.recovered
-        new = schema.Identity(uuid.uuid4().hex, uuid.uuid4().hex, address or old.address)
-        today = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
-        certain = self.certain and (before is None or before.certain)
-        known = (self.chosen.settled, *self.chosen.between)
+        old_identity = self.chosen.identity
+        earlier_recovery = self.chosen.recovered
+        new_identity = schema.Identity(uuid.uuid4().hex, uuid.uuid4().hex, address or old_identity.address)
+        now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+        certain = self.certain and (earlier_recovery is None or earlier_recovery.certain)
+        configurations = (self.chosen.settled, *self.chosen.between)
         members = sorted(
-            {address for each in known for address in self.chosen.addresses_of((*each.voters, *each.learners), each)}
+            {
+                address
+                for each in configurations
+                for address in self.chosen.addresses_of((*each.voters, *each.learners), each)
+            }
         )
         index = self.chosen.members.index
         recovered = schema.Recovered(
-            cluster_id=old.cluster_id,
-            at=today,
+            cluster_id=old_identity.cluster_id,
+            at=now,
             certain=certain,
-            node_id=old.node_id,
-            address=old.address,
+            node_id=old_identity.node_id,
+            address=old_identity.address,
             index=index,
             members=members,
-            before=before,
+            before=earlier_recovery,
         )
         # If the recovery fails, the other disks must not stay superseded by a cluster that doesn't exist.
         with ExitStack() as undo:
@@ -572,24 +579,26 @@ class Survivors:
                 if node.superseded is None:
                     undo.callback(atomic_files.remove, node.path / directory.SUPERSEDED)
                 try:
-                    directory.supersede(node.path, old.cluster_id, new.cluster_id, new.address, today)
+                    directory.supersede(
+                        node.path, old_identity.cluster_id, new_identity.cluster_id, new_identity.address, now
+                    )
                 except StorageError as error:
                     raise StorageError(f"{error}. Nothing was recovered") from error
-            self._rewrite(new, recovered, undo)
-        return new
+            self._rewrite(new_identity, recovered, undo)
+        return new_identity
 
-    def _rewrite(self, new: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
+    def _rewrite(self, new_identity: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
         """Write the new cluster to the chosen disk. `undo` is cancelled once the commit may have succeeded."""
         chosen = self.chosen
         file = self.chosen.path / FILE_NAME
         index = chosen.last_index + 1
         term = max(chosen.vote.term, chosen.last_term) + 1
-        alone = cmd.Configuration([new.address], [], {new.address: new.node_id})
-        added = [cmd.encode(alone)]
+        only_member = cmd.Configuration([new_identity.address], [], {new_identity.address: new_identity.node_id})
+        commands = [cmd.encode(only_member)]
         metadata = {
-            "identity": new,
+            "identity": new_identity,
             "vote": schema.Vote(term, None, chosen.vote.cuts),
-            "members": schema.Members(index, alone.voters, [], alone.node_ids),
+            "members": schema.Members(index, only_member.voters, [], only_member.node_ids),
             "joined_at": 0,
             "pins": schema.Pins({}, met_older=False),
         }
@@ -597,13 +606,17 @@ class Survivors:
             try:
                 db.execute("BEGIN IMMEDIATE")
                 if schema.format_of(db) > schema.FIRST:  # level 1 has neither locks nor `Tick`
-                    added.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
-                last = chosen.last_index + len(added)
+                    # Make new lock tokens begin far above any that the lost nodes may have given out.
+                    commands.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
+                last_index = chosen.last_index + len(commands)
                 rows = [
-                    (at, term, each, last, schema.log_crc(at, term, each, last)) for at, each in enumerate(added, index)
+                    (at, term, command, last_index, schema.log_crc(at, term, command, last_index))
+                    for at, command in enumerate(commands, index)
                 ]
                 schema.put(db, *schema.PUT_LOG, rows)
-                schema.put_metadata(db, metadata | {"recovered": msgspec.structs.replace(recovered, last_index=last)})
+                schema.put_metadata(
+                    db, metadata | {"recovered": msgspec.structs.replace(recovered, last_index=last_index)}
+                )
                 rollback = undo.pop_all()
                 try:
                     db.execute("COMMIT")
@@ -623,9 +636,9 @@ class Survivors:
 def _voters(members: schema.Members, nodes: Sequence[Inspected]) -> set[str]:
     """Return the names of the voters whose disks are among `nodes`. A different node at a voter's address does not
     count."""
-    who = {node.identity.address: node.identity.node_id for node in nodes}
+    id_by_address = {node.identity.address: node.identity.node_id for node in nodes}
     node_ids = {n.identity.node_id for n in nodes}
-    return {name for name in members.voters if members.node_ids.get(name, who.get(name)) in node_ids}
+    return {name for name in members.voters if members.node_ids.get(name, id_by_address.get(name)) in node_ids}
 
 
 @contextmanager

@@ -184,11 +184,11 @@ class Recovered(msgspec.Struct, frozen=True, array_like=True):
 
 def old_clusters(recovered: Recovered | None) -> dict[str, Recovered]:
     """Return the recoveries that led to a cluster, keyed by old cluster id. `recovered` is the most recent one."""
-    found = {}
+    recoveries = {}
     while recovered is not None:
-        found[recovered.cluster_id] = recovered
+        recoveries[recovered.cluster_id] = recovered
         recovered = recovered.before
-    return found
+    return recoveries
 
 
 def is_founder_alone(address: str, index: int, members: Iterable[str], recovered: Recovered | None) -> bool:
@@ -315,14 +315,14 @@ def later_number(known: int) -> int:
     `NUMBERS_PER_SECOND` since the epoch. No cluster can have reached that number, not even one that was restored from
     the same backup a moment ago. JavaScript can represent these numbers exactly until the year 2242.
     """
-    least = known + NUMBERS_PER_SECOND
-    early = least - _number_of_now()
-    if 0 < early <= NUMBERS_PER_SECOND:
+    minimum = known + NUMBERS_PER_SECOND
+    ahead_of_clock = minimum - _number_of_now()
+    if 0 < ahead_of_clock <= NUMBERS_PER_SECOND:
         # `known` comes from a restore within the last second. A number that is ahead of the clock could be given again.
-        time.sleep(early / NUMBERS_PER_SECOND + 0.02)
-    if (now := _number_of_now()) >= least:
+        time.sleep(ahead_of_clock / NUMBERS_PER_SECOND + 0.02)
+    if (now := _number_of_now()) >= minimum:
         return now
-    return least + secrets.randbelow(1 << 36)  # the clock is behind, so only chance can keep two restores apart
+    return minimum + secrets.randbelow(1 << 36)  # the clock is behind, so only chance can keep two restores apart
 
 
 def _number_of_now() -> int:
@@ -489,10 +489,10 @@ def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tup
     start = 0
     total = len(rows)
     while start < total:
-        left = total - start
-        count = _MANY if left >= _MANY else min(left, ONE_STATEMENT)
-        taken = rows[start : start + count]
-        connection.execute(_statement(head, tail, len(taken[0]), count), list(chain.from_iterable(taken)))
+        rows_left = total - start
+        count = _MANY if rows_left >= _MANY else min(rows_left, ONE_STATEMENT)
+        batch = rows[start : start + count]
+        connection.execute(_statement(head, tail, len(batch[0]), count), list(chain.from_iterable(batch)))
         start += count
         if count == _MANY:
             keep_alive()

@@ -88,7 +88,7 @@ class Scrubber:
         self, store: Store, machine: StateMachine, directory: Path, rate: int, clock: Callable[[], float]
     ) -> None:
         """`rate` is how many bytes to read per second; 0 disables reading. `directory` is where the note is written if
-        a row differs from memory (rule 4)."""
+        a row differs from memory."""
         self.passes = 0
         """How many times the whole file has been read."""
         self.bytes = 0
@@ -101,7 +101,7 @@ class Scrubber:
         self._rate = rate
         self._clock = clock
         self._db: sqlite3.Connection | None = None
-        self._parts = (
+        self._checks = (
             self._files,
             self._metadata,
             self._log,
@@ -110,21 +110,21 @@ class Scrubber:
             self._sessions,
             self._system_rows,
         )
-        self._size = 0  # bytes read in this piece
-        self._until = 0.0  # when this piece must end
-        self._began = clock()
-        self._wal_due = self._began
-        self._due = self._began + PASS_INTERVAL if rate else inf
-        self._begin(0)
+        self._piece_bytes = 0
+        self._piece_deadline = 0.0
+        self._pass_began = clock()
+        self._wal_due = self._pass_began
+        self._due = self._pass_began + PASS_INTERVAL if rate else inf
+        self._begin_check(0)
         if rate:
-            store.table.on_moved = self._follow
+            store.table.on_moved = self._adjust_row_count
 
-    def _begin(self, part: int) -> None:
-        self._part = part
-        self._after: Any = None  # identifies the last row that was read from this table; None before the first
+    def _begin_check(self, index: int) -> None:
+        self._check_index = index
+        self._last_row: Any = None  # the primary key of the last row that was read from this table
         self._file_steps: Iterator[None] | None = None
-        self._bound = 0  # rows after this one were added while this table was being read
-        self._count: int | None = 0  # rows that were read and still exist, or None if unknown
+        self._stop_at = 0  # rows after this one were added while this table was being read
+        self._row_count: int | None = 0  # rows that were read and still exist, or None if unknown
 
     def next_deadline(self) -> float:
         """Return the time at which the next piece is due, on the node's clock."""
@@ -132,7 +132,7 @@ class Scrubber:
 
     def restart_pass(self) -> None:
         """Start from the first table again, because a snapshot has replaced the tables."""
-        self._begin(0)
+        self._begin_check(0)
 
     def close(self) -> None:
         """Close the file. Idempotent."""
@@ -150,23 +150,25 @@ class Scrubber:
             return False
         if self._db is None:
             self._store.file.check_files()  # don't open another file that has taken its place
-        if self._part == 0 and self._file_steps is None:
-            self._began = now
-        self._size = 0
-        self._until = now + PIECE_SECONDS
+        if self._check_index == 0 and self._file_steps is None:
+            self._pass_began = now
+        self._piece_bytes = 0
+        self._piece_deadline = now + PIECE_SECONDS
         with self._store.file.errors("read"):
             try:
                 has_ended = self._read_piece()
             except (sqlite3.OperationalError, MemoryError) as error:
                 if isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF not in _LATER:
                     raise
-                has_ended = False
-        self.bytes += self._size
-        self._due = now + max(max(self._size, 1024) / self._rate, (self._clock() - now) / SHARE)
+                has_ended = False  # the failure is temporary, so the next step tries again
+        self.bytes += self._piece_bytes
+        pause_for_rate = max(self._piece_bytes, 1024) / self._rate
+        pause_for_share = (self._clock() - now) / SHARE
+        self._due = now + max(pause_for_rate, pause_for_share)
         if has_ended:
             self.passes = self.passes + 1
             self.ended = now
-            self._due = max(self._due, self._began + PASS_INTERVAL)
+            self._due = max(self._due, self._pass_began + PASS_INTERVAL)
         return has_ended
 
     def _read_piece(self) -> bool:
@@ -176,46 +178,46 @@ class Scrubber:
                 self._store.file.uri, uri=True, isolation_level=None, timeout=0, check_same_thread=False
             )
         self._db.execute("PRAGMA shrink_memory")  # empty the cache, so that the piece is read from the file
-        while self._size < PIECE_BYTES and self._clock() <= self._until:
-            if self._parts[self._part](self._db):
-                self._begin((self._part + 1) % len(self._parts))
-                if self._part == 0:
+        while self._piece_bytes < PIECE_BYTES and self._clock() <= self._piece_deadline:
+            if self._checks[self._check_index](self._db):
+                self._begin_check((self._check_index + 1) % len(self._checks))
+                if self._check_index == 0:
                     return True
         return False
 
-    def _take(self, rows: Generator[Any]) -> tuple[list[Any], bool]:
+    def _read_rows(self, rows: Generator[Any]) -> tuple[list[Any], bool]:
         """Read rows until the piece is full. Returns the rows, and whether the end of the table was reached."""
-        taken: list[Any] = []
+        piece: list[Any] = []
         with closing(rows):
             for row in rows:
-                taken.append(row)
-                self._size += ROW_BYTES + sum(len(column) for column in row if isinstance(column, bytes | str))
-                if self._size >= PIECE_BYTES or self._clock() > self._until:
-                    return taken, False
-        return taken, True
+                piece.append(row)
+                self._piece_bytes += ROW_BYTES + sum(len(column) for column in row if isinstance(column, bytes | str))
+                if self._piece_bytes >= PIECE_BYTES or self._clock() > self._piece_deadline:
+                    return piece, False
+        return piece, True
 
-    def _differs(self, what: str) -> None:
-        """Stop the node, and leave a note so that it is not started again (rule 4)."""
+    def _fail_on_mismatch(self, what: str) -> None:
+        """Stop the node, and leave a note so that it is not started again."""
         text = f"{what} is not what this node has in memory, though its checksum is right"
         note = f"{self._store.file.name}: {text}. One of the two has changed. {damage_advice(self._directory)}"
         raise self._store.file.broken(text + leave_note(self._directory, note), repairable=False)
 
-    def _follow(self, changes: Changes) -> None:
+    def _adjust_row_count(self, changes: Changes) -> None:
         """Correct the count if these changes remove rows that were already read."""
-        if self._after is None or self._count is None:
+        if self._last_row is None or self._row_count is None:
             return
-        reading = self._parts[self._part]
-        after = self._after
-        if reading == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
-            self._begin(self._part)
-        elif reading == self._state:
-            self._count -= sum(position <= after for position in changes.removed)
-        elif reading == self._sessions:
-            self._count -= sum(each <= after and session is None for each, session in changes.sessions.items())
-        elif reading == self._system_rows and any(name <= after for name in changes.system_rows):
-            self._count = None
+        current_check = self._checks[self._check_index]
+        last_row = self._last_row
+        if current_check == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
+            self._begin_check(self._check_index)
+        elif current_check == self._state:
+            self._row_count -= sum(position <= last_row for position in changes.removed)
+        elif current_check == self._sessions:
+            self._row_count -= sum(each <= last_row and session is None for each, session in changes.sessions.items())
+        elif current_check == self._system_rows and any(name <= last_row for name in changes.system_rows):
+            self._row_count = None
 
-    def _changed(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
+    def _unwritten_rows(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
         """Return the rows that have changes not yet written to the tables. `what` extracts the positions, numbers or
         names of the relevant rows from a `Changes` object."""
         return {each for changes in self._store.table.gathered for each in what(changes)}
@@ -225,15 +227,15 @@ class Scrubber:
         if (wal := self._store.file.wal) is None:
             return True
         self._file_steps = self._file_steps or chain(wal.uncache_database(), self._verify_wal(wal))
-        return all(self._clock() <= self._until for _ in self._file_steps)
+        return all(self._clock() <= self._piece_deadline for _ in self._file_steps)
 
     def _verify_wal(self, wal: WriteAheadLog) -> Iterator[None]:
-        """Check the write-ahead log in steps. It may be far larger than a small dict, so it keeps to the rate by
-        skipping passes, instead of prolonging them."""
+        """Check the write-ahead log in steps. It may be far larger than a small dict, so some passes skip it, in order
+        to stay within the read rate."""
         store = self._store
-        if self._began < self._wal_due:
+        if self._pass_began < self._wal_due:
             return
-        self._wal_due = self._began
+        self._wal_due = self._pass_began
         try:
             for size in wal.verify():
                 self._wal_due += size / self._rate
@@ -251,92 +253,94 @@ class Scrubber:
 
     def _metadata(self, db: sqlite3.Connection) -> bool:
         rows = list(schema.metadata_rows(db))
-        self._size += sum(ROW_BYTES + len(data) for _, data in rows)
+        self._piece_bytes += sum(ROW_BYTES + len(data) for _, data in rows)
         if schema.read_metadata(rows).get("applied") != self._store.applied:
-            self._differs("'applied'")
+            self._fail_on_mismatch("'applied'")
         return True
 
     def _log(self, db: sqlite3.Connection) -> bool:
         """Check that the next log entries have no gap, and equal those in memory."""
         log = self._store.log
-        self._bound = self._bound or log.durable_index
-        last = min(self._bound, log.durable_index)
-        after = max(self._after or 0, log.start.index)
-        found = log_rows(db, self._store.file.format.number, after + 1, last)
-        rows, all_read = self._take(schema.checked(found, schema.log_crc, "log entry {}"))
+        self._stop_at = self._stop_at or log.durable_index
+        last = min(self._stop_at, log.durable_index)
+        last_checked = max(self._last_row or 0, log.start.index)
+        stored_rows = log_rows(db, self._store.file.format.number, last_checked + 1, last)
+        rows, all_read = self._read_rows(schema.checked(stored_rows, schema.log_crc, "log entry {}"))
         for index, term, command, _ in rows:
-            if index != after + 1:
+            if index != last_checked + 1:
                 break
-            known = log.remembered(index)
-            if known is not None and (known.term, known.command) != (term, command):
-                self._differs(f"log entry {index}")
-            after = index
+            cached = log.remembered(index)
+            if cached is not None and (cached.term, cached.command) != (term, command):
+                self._fail_on_mismatch(f"log entry {index}")
+            last_checked = index
         expected = last if all_read else rows[-1][0]
-        if after < expected:
-            raise self._store.file.broken(f"log entry {after + 1} is missing")
-        self._after = after
+        if last_checked < expected:
+            raise self._store.file.broken(f"log entry {last_checked + 1} is missing")
+        self._last_row = last_checked
         return all_read
 
     def _journal(self, db: sqlite3.Connection) -> bool:
-        """Check the records. The tables are then read with the node's copy of their content."""
+        """Check the next records of the journal. They are not decoded, because the node has their content in memory."""
         if not self._store.journal.rows:
             return True
-        self._bound = self._bound or self._store.journal.end
-        rows, all_read = self._take(journal.records(db, after=self._after or 0))
-        return self._counted(rows, all_read, None, "record") or self._after >= self._bound
+        self._stop_at = self._stop_at or self._store.journal.end
+        rows, all_read = self._read_rows(journal.records(db, after=self._last_row or 0))
+        return self._count_rows(rows, all_read, None, "record") or self._last_row >= self._stop_at
 
     def _state(self, db: sqlite3.Connection) -> bool:
         """Compare the next rows of the state table with the keys in memory."""
         applied = self._store.applied
         items = self._machine.items
-        self._bound = self._bound or applied.next_position
+        self._stop_at = self._stop_at or applied.next_position
         removed: set[int] | None = None
-        rows, all_read = self._take(key_rows(db, self._store.journal.overwrites, self._after or 0))
+        rows, all_read = self._read_rows(key_rows(db, self._store.journal.overwrites, self._last_row or 0))
         for position, key, value, revision in rows:
             try:
                 item = items.get(canonical_key(key))
             except EncodingError:
                 item = None
-            if item is None or item.position != position:
+            if item is None or item.position != position:  # the row's removal must still be in the buffer
                 if removed is None:
-                    removed = self._changed(lambda changes: changes.removed)
+                    removed = self._unwritten_rows(lambda changes: changes.removed)
                     cleared = any(changes.cleared for changes in self._store.table.gathered)
-                is_right = cleared or position in removed
+                is_consistent = cleared or position in removed
             else:
                 is_newer_in_memory = item.revision > applied.revision
-                is_right = is_newer_in_memory or (item.revision == revision and item.value == value and item.key == key)
-            if not is_right:
-                self._differs(f"state row {position}, of the key {redacted(brief(key))},")
-        return self._counted(rows, all_read, applied.rows, "key") or self._after >= self._bound
+                is_consistent = is_newer_in_memory or (
+                    item.revision == revision and item.value == value and item.key == key
+                )
+            if not is_consistent:
+                self._fail_on_mismatch(f"state row {position}, of the key {redacted(brief(key))},")
+        return self._count_rows(rows, all_read, applied.rows, "key") or self._last_row >= self._stop_at
 
-    def _counted(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:
-        """Count these rows. At the end of the table, raise an error if their number is wrong (rule 3). Returns
+    def _count_rows(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:
+        """Count these rows. At the end of the table, raise an error if their number is wrong. Returns
         `all_read`."""
         if rows:
-            self._after = rows[-1][0]
-            if self._count is not None:
-                self._count += len(rows)
-        if all_read and expected is not None and self._count not in (None, expected):
-            raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._count}")
+            self._last_row = rows[-1][0]
+            if self._row_count is not None:
+                self._row_count += len(rows)
+        if all_read and expected is not None and self._row_count not in (None, expected):
+            raise self._store.file.broken(f"it should hold {counted(expected, what)}, but has {self._row_count}")
         return all_read
 
     def _sessions(self, db: sqlite3.Connection) -> bool:
         sessions = self._machine.sessions
-        changed = self._changed(lambda changes: changes.sessions)
-        rows, all_read = self._take(session_rows(db, self._after or 0))
+        changed = self._unwritten_rows(lambda changes: changes.sessions)
+        rows, all_read = self._read_rows(session_rows(db, self._last_row or 0))
         for number, session in rows:
             if number not in changed and _pack(session) != _pack(sessions.get(number)):
-                self._differs(f"session {number}")
-        return self._counted(rows, all_read, self._store.applied.sessions, "session")
+                self._fail_on_mismatch(f"session {number}")
+        return self._count_rows(rows, all_read, self._store.applied.sessions, "session")
 
     def _system_rows(self, db: sqlite3.Connection) -> bool:
         system_rows = self._machine.system_rows
-        changed = self._changed(lambda changes: changes.system_rows)
-        rows, all_read = self._take(read_system_rows(db, self._store.journal.overwrites, self._after or ""))
+        changed = self._unwritten_rows(lambda changes: changes.system_rows)
+        rows, all_read = self._read_rows(read_system_rows(db, self._store.journal.overwrites, self._last_row or ""))
         for name, data in rows:
             if name not in changed and system_rows.get(name) != data:
-                self._differs(f"the row {name!r} of `kept`")
-        return self._counted(rows, all_read, self._store.applied.system_rows, "system row")
+                self._fail_on_mismatch(f"the row {name!r} of `kept`")
+        return self._count_rows(rows, all_read, self._store.applied.system_rows, "system row")
 
 
 SHRINK_EVERY = 2.0
@@ -383,8 +387,10 @@ class Shrinker:
         self._due = clock() + SHRINK_EVERY
         self._check_at = self._due
         self._merge_at = clock()  # the earliest time for the next step of a merge
-        self._free = deque([0], maxlen=SHRINK_CHECKS)  # how many pages were free at each of the most recent checks
-        self._surplus = 0  # how many pages to remove
+        self._free_pages = deque(
+            [0], maxlen=SHRINK_CHECKS
+        )  # how many pages were free at each of the most recent checks
+        self._surplus_pages = 0  # how many pages to remove
         self._overdue_at = self._due + OVERDUE_AFTER
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
@@ -409,50 +415,52 @@ class Shrinker:
         if now < self._due and (self._deleting or not self._store.table.leftover):
             return
         store = self._store
-        idle = self._store.file.commits == self._commits
+        is_idle = self._store.file.commits == self._commits
         if now >= self._check_at:
-            self._check(now, idle)
-        if self._surplus <= 0:
+            self._check(now, is_idle)
+        if self._surplus_pages <= 0:
             self._overdue_at = now + OVERDUE_AFTER
-        under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
-        seconds, share = IDLE if idle else under_load
+        limits_under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
+        seconds, share = IDLE if is_idle else limits_under_load
         self._deleting = bool(store.table.leftover)
         if self._deleting:
             is_full = store.file.space.room is not None and store.file.space.room <= 0
             seconds, share = LEFTOVER_WHEN_FULL if is_full else LEFTOVER
             store.delete_leftover(lambda: self._clock() > now + seconds)
-        elif self._surplus > 0:
-            self._surplus -= store.file.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
+        elif self._surplus_pages > 0:
+            self._surplus_pages -= store.file.shorten(
+                min(self._surplus_pages, SHRINK_PAGES), lambda: self._clock() > now + seconds
+            )
             self._needs_checkpoint = True
-        if self._needs_checkpoint and self._surplus <= 0:
+        if self._needs_checkpoint and self._surplus_pages <= 0:
             self._needs_checkpoint = not store.checkpoint()
         self._commits = store.file.commits
-        if self._surplus > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
+        if self._surplus_pages > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
             self._due = now + (self._clock() - now) / share
         else:
             self._due = self._check_at
 
-    def _check(self, now: float, idle: bool) -> None:
+    def _check(self, now: float, is_idle: bool) -> None:
         """Measure the free space, warn if the disk is filling up, and decide how many pages to remove."""
         store = self._store
-        if idle and self._will_delete_rows():
+        if is_idle and self._will_delete_rows():
             store.write_changes()
             if not store.table.leftover:
                 store.tidy()
-        elif idle and store.lacks_digest:
+        elif is_idle and store.lacks_digest:
             store.write_changes()
         began = self._clock()
         pages, free = store.file.pages()
         room = store.measure()
         self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
-        self._free.append(free)
+        self._free_pages.append(free)
         if room <= 0:
             store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
         if store.file.space.room is not None and (warning := self._forecast.warning(now, store.file.space.room)):
             logger.warning("%s: %s", store.file.name, warning)
-        unused = free if idle else min(self._free)
+        unused = free if is_idle else min(self._free_pages)
         pages_to_keep = (pages - free) // 4 + SHRINK_PAGES
-        self._surplus = unused - pages_to_keep
+        self._surplus_pages = unused - pages_to_keep
 
     def _will_delete_rows(self) -> bool:
         """Whether writing the latest changes to the state table will delete rows, which frees pages."""

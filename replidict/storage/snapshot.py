@@ -142,26 +142,27 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, check_a
         db.execute("PRAGMA temp_store = MEMORY")
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read
-        number = format_of(db, "source")
-        without_large = number - has_large(number)
-        db.execute(f"PRAGMA user_version = {without_large}")
+        source_format = format_of(db, "source")
+        target_format = source_format - has_large(source_format)  # the same without the tables for large values
+        db.execute(f"PRAGMA user_version = {target_format}")
         # Create only the tables that the source has. Otherwise, two snapshots of the same state might not be identical
         # byte for byte.
-        tables = schema.state_tables(without_large)
-        laid_out = f"name IN ('fact', {', '.join(map(repr, tables))})"
-        definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {laid_out} ORDER BY name"
+        tables = schema.state_tables(target_format)
+        is_copied_table = f"name IN ('fact', {', '.join(map(repr, tables))})"
+        definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {is_copied_table} ORDER BY name"
         for (sql,) in db.execute(definitions).fetchall():
             db.execute(sql)
         (keys,) = db.execute("SELECT count(*) FROM source.state").fetchone()
         row_bytes = disk_space.used_bytes(db, "source") // (1 + keys)
         rows_between_calls = max(1, min(1000, COPY_BYTES // row_bytes))
         queries = {table: f"SELECT * FROM source.{table}" for table in tables}
-        if has_large(number):
-            queries["state"] = state_rows(number, "source")
+        if has_large(source_format):
+            queries["state"] = state_rows(source_format, "source")
         with _abortable(db, check_abort, STEPS_A_ROW * rows_between_calls):
             for table, rows in merged_queries(db, "source", queries).items():
                 db.execute(f"INSERT INTO {table} {rows}")
-            edits = msgspec.structs.replace(unfinished(db, "source"), values=[])  # it has no table of large values
+            # Make the edits that the source has only recorded so far.
+            edits = msgspec.structs.replace(unfinished(db, "source"), values=[])  # the copy has no large values
             edits.write(db)
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
             if origin is not None:
@@ -207,7 +208,7 @@ def describe(path: Path) -> Snapshot:
 def load(
     path: Path, progress: Progress = no_progress, make_item: MakeItem = Item, replaces: ReplacedState | None = None
 ) -> tuple[Snapshot, LoadedState]:
-    """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
+    """Like `check`, but also return the snapshot's state. This never pauses for other threads."""
     return _read(path, lambda db, applied: load_state(db, applied, progress, make_item, replaces))
 
 
@@ -219,9 +220,9 @@ def _read(
         uri = immutable_uri(path)
         with path.open("rb") as file:
             with connected(uri) as db:
-                number = format_of(db)
+                file_format = format_of(db)
                 with _abortable(db, check_abort, 1000 * STEPS_A_ROW):
-                    metadata = _check_form(db, path, number)
+                    metadata = _check_form(db, path, file_format)
                 applied: Applied = metadata["applied"]
                 result = read_rows(db, applied)
             # Hash the file last, so that the hash also shows damage to rows that have already been read.
@@ -232,11 +233,13 @@ def _read(
     except FAILURES as error:
         raise StorageError(f"{path}: not a usable snapshot: {error}") from error
     origin = metadata.get("origin")
-    found = Snapshot(path, applied.index, applied.term, size, sha256, applied.revision, applied.rows, number, origin)
-    return found, result
+    snapshot = Snapshot(
+        path, applied.index, applied.term, size, sha256, applied.revision, applied.rows, file_format, origin
+    )
+    return snapshot, result
 
 
-def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, Any]:
+def _check_form(db: sqlite3.Connection, path: Path, file_format: int) -> dict[str, Any]:
     """Check that a file is an intact snapshot of a known format, and return its metadata."""
     (application_id,) = db.execute("PRAGMA application_id").fetchone()
     if application_id != schema.APPLICATION_ID:
@@ -246,9 +249,9 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
             f"{path}: not a backup, but the file that a node works with: open the node's directory, or make a new "
             "cluster of it with `replidict recover`"
         )
-    if not schema.FIRST <= number <= schema.LATEST or has_large(number):
+    if not schema.FIRST <= file_format <= schema.LATEST or has_large(file_format):
         raise StorageError(
-            f"{path}: not a snapshot that this release can read: another release wrote it (format {number}). "
+            f"{path}: not a snapshot that this release can read: another release wrote it (format {file_format}). "
             "Upgrade replidict"
         )
     (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
@@ -266,20 +269,20 @@ def check_rows(
     """Check all rows of the state in a snapshot or a node's file, and compare the state with `applied`. Raises `Damage`
     if something is wrong, or `sqlite3.Error` if SQLite can't read the file."""
     keys = 0
-    hashes = 0
+    hash_sum = 0
     journal = read_journal(db)
     for keys, row in enumerate(reported(key_rows(db, journal), applied.rows, progress), 1):
         if applied.digest:
-            hashes += digest.hash_keys([row])
+            hash_sum += digest.hash_keys([row])
         if keys % CHECK_ROWS == 0:
             check_abort()
             pause_for_fork()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
     system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db, journal)]
-    hashes += sum(sessions) + sum(system_rows)
-    made = digest.digest_of(hashes, applied.revision, applied.next_position)
-    compare(applied, keys, len(sessions), len(system_rows), made)
+    hash_sum += sum(sessions) + sum(system_rows)
+    actual_digest = digest.digest_of(hash_sum, applied.revision, applied.next_position)
+    compare(applied, keys, len(sessions), len(system_rows), actual_digest)
 
 
 # -- restore ----------------------------------------------------------------------------------------------------------
@@ -303,27 +306,29 @@ def restore(backup: Path, path: Path, address: str, progress: Progress = no_prog
     `address` is its address. Raises `StorageError` if the backup can't be used, or if the directory already contains a
     node."""
     check_sqlite()
-    held = check(backup, progress=share_of(progress, 0, 0.8))
-    if held.origin is None:
+    backup_info = check(backup, progress=share_of(progress, 0, 0.8))
+    if backup_info.origin is None:
         raise StorageError(f"{backup}: not a backup, but a snapshot that one node was sending to another")
 
     def copy_rows(db: sqlite3.Connection) -> Applied:
         db.execute("ATTACH ? AS backup", (immutable_uri(backup),))
         db.execute("INSERT INTO state SELECT * FROM backup.state")
-        if has_system_rows(held.format):
+        if has_system_rows(backup_info.format):
             db.execute("INSERT INTO kept SELECT * FROM backup.kept")
         applied: Applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
         return applied
 
     create_node(path, address, copy_rows)
     progress(1.0)
-    return held.revision
+    return backup_info.revision
 
 
-def create_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], used: int = 0) -> None:
+def create_node(
+    path: Path, address: str, write_rows: Callable[[sqlite3.Connection], Applied], highest_used: int = 0
+) -> None:
     """Create the only node of a new cluster. `write_rows` fills the tables `state` and `kept`, and describes the state.
 
-    New revisions and lock tokens begin above `used`, which may come from a restore under a clock that was ahead.
+    New revisions and lock tokens begin above `highest_used`, even if that number is ahead of the clock.
     """
     refuse_a_node(path)
     node_id = uuid.uuid4().hex
@@ -337,9 +342,9 @@ def create_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connecti
         _stop_draining(db)
         for (level,) in db.execute("SELECT data FROM kept WHERE name = 'level'").fetchall():
             file_format.upgrade_to(msgspec.msgpack.decode(level, type=int))
-        revision = schema.later_number(max(applied.revision, used))
+        revision = schema.later_number(max(applied.revision, highest_used))
         applied = msgspec.structs.replace(
-            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db, used)
+            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db, highest_used)
         )
         put_metadata(db, {
             "applied": applied,
@@ -348,17 +353,17 @@ def create_node(path: Path, address: str, write_rows: Callable[[sqlite3.Connecti
         })  # fmt: skip
         db.execute("COMMIT")
 
-    new = not path.exists()
+    is_new_directory = not path.exists()
     target = Directory(path)
     try:
-        made = target.create_database(address, lambda: InitialState(uuid.uuid4().hex, node_id, members), fill)
+        was_created = target.create_database(address, lambda: InitialState(uuid.uuid4().hex, node_id, members), fill)
     except BaseException:
-        if new:
+        if is_new_directory:
             shutil.rmtree(path, ignore_errors=True)
         raise
     finally:
         target.close()
-    if not made:
+    if not was_created:  # another process has created a node there in the meantime
         refuse_a_node(path)
 
 
@@ -376,12 +381,12 @@ def _stop_draining(db: sqlite3.Connection) -> None:
             )
 
 
-def _skip_numbers(db: sqlite3.Connection, used: int) -> int:
-    """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns the new number of
-    rows in `kept`."""
+def _skip_numbers(db: sqlite3.Connection, highest_used: int) -> int:
+    """Make new lock tokens, and the numbers of new entries in streams and queues, begin far above those in the backup,
+    which the old cluster may have gone on from. Returns the new number of rows in `kept`."""
     system_rows = dict(read_system_rows(db, read_journal(db)))
     token = msgspec.msgpack.decode(system_rows["token"], type=int) if "token" in system_rows else 0
-    changed = {"token": msgspec.msgpack.encode(schema.later_number(max(token, used)))}
+    changed = {"token": msgspec.msgpack.encode(schema.later_number(max(token, highest_used)))}
     for name, data in system_rows.items():
         if name.startswith("series:"):
             changed[name] = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())

@@ -155,7 +155,7 @@ class Store:
                 self.measure()
                 self.flush()
                 if self.file.wal is not None:
-                    with self.file.writing("write its mark"):
+                    with self.file.writing("write its high-water mark"):
                         self.file.wal.forget_size()  # otherwise the checkpoint would sync the mark once more
                 # SQLite would run a checkpoint on closing, too. But it would ignore errors, and on a full disk it would
                 # lack the space that the ballast file reserves.

@@ -123,7 +123,7 @@ def check_wal(file: Path, recorded_bytes: int = 0, *, synced: bool = True) -> st
     """Return an error message if the write-ahead log of this file is damaged, or None if it is not. Raises `OSError` if
     the log can't be read.
 
-    `recorded_bytes` is its size according to the mark (rule 4). The frames are checked only if they were `synced`.
+    `recorded_bytes` is its size according to the high-water mark. Frames are checked only if they were `synced`.
     """
     path = wal_of(file)
     try:
@@ -140,8 +140,9 @@ def check_wal(file: Path, recorded_bytes: int = 0, *, synced: bool = True) -> st
         if not chain.has_header:
             is_unused = not recorded_bytes and not any(header) and not wal.read().strip(b"\0")
             return None if is_unused else f"the header of {path.name} is damaged"
-        if synced and (bad := _damaged_frame(wal, chain)):
-            return f"{path.name} is damaged in frame {bad}, and transactions that were committed after it can't be read"
+        if synced and (bad_frame := _damaged_frame(wal, chain)):
+            consequence = "transactions that were committed after it can't be read"
+            return f"{path.name} is damaged in frame {bad_frame}, and {consequence}"
     return None
 
 
@@ -172,22 +173,23 @@ class _Chain:
 
 
 def _damaged_frame(wal: BinaryIO, chain: _Chain) -> int:
-    """Return the number of the first bad frame if a later transaction follows it (rule 2), or else 0."""
+    """Return the number of the first bad frame if a later transaction follows it, or else 0. A crash can tear only the
+    last transaction, so such a frame was damaged after it had been synced."""
     number = 0
-    bad = 0
-    ended = False  # whether a transaction has ended in the bad frame or after it
+    first_bad = 0
+    has_commit_since_bad = False  # whether a transaction has ended in the bad frame or after it
     while len(frame := wal.read(chain.frame_bytes)) >= FRAME_HEADER_BYTES:
         number += 1
-        is_current = frame[8:16] == chain.salts
-        if is_current and ended:
-            return bad
-        is_verified = (is_current or not bad) and chain.verify(frame)
-        if bad or not (is_current and is_verified):
-            bad = bad or number
+        is_current = frame[8:16] == chain.salts  # otherwise it is left from before the last checkpoint
+        if is_current and has_commit_since_bad:
+            return first_bad
+        is_verified = (is_current or not first_bad) and chain.verify(frame)
+        if first_bad or not (is_current and is_verified):
+            first_bad = first_bad or number
             # If a sector begins with the salts, the fields before them may still be those of an older frame.
             is_split = (wal.tell() - len(frame) + 8) % _SECTOR == 0
             if is_verified or (is_current and not is_split):
-                ended = any(frame[4:8])
+                has_commit_since_bad = any(frame[4:8])  # only a commit's last frame has the database's size here
     return 0
 
 
@@ -198,7 +200,7 @@ def expected_size(file: Path) -> int:
     if mark is None:
         return 0
     size = size_of(wal_of(file))
-    if mark.copied_index == EXACT:
+    if mark.copied_index == EXACT:  # an up-to-date mark reveals by itself whether an empty log held anything
         return 0 if mark.has_slot_of_wal and not size else mark.wal_bytes
     if size < mark.wal_bytes:
         uri = immutable_uri(file)
@@ -213,9 +215,9 @@ def _last_index(db: sqlite3.Connection) -> int:
 
 
 def forget_size(file: Path) -> None:
-    """Clear the recorded size of a log that no node has open (rule 4). Raises `OSError`."""
-    found = read_mark(file.parent)
-    if found is not None and found.wal_bytes:
+    """Clear the recorded size of a log that no node has open. Raises `OSError`."""
+    old_mark = read_mark(file.parent)
+    if old_mark is not None and old_mark.wal_bytes:
         with closing(HighWaterMark(file.with_name(high_water_mark.NAME))) as mark:
             mark.note_wal(0)
 
@@ -348,8 +350,7 @@ def _uri_after_crash(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
         with wal_of(file).open("rb") as wal:
             if not _Chain(wal.read(HEADER_BYTES)).has_header:  # SQLite would ignore all frames
                 return immutable_uri(file)
-            while wal.read(SPARE_BYTES):
-                pass
+            _check_readable(wal)
     except FileNotFoundError:  # the node has just closed
         return immutable_uri(file)
     except OSError as error:
@@ -364,12 +365,18 @@ def _uri_after_crash(file: Path, cleanup: ExitStack, *, has_lock: bool) -> str:
         cleanup.callback(atomic_files.remove if has_lock else _remove_unless_used, index)
     try:
         with closing(sqlite3.connect(uri, uri=True)) as db:
-            db.execute("PRAGMA schema_version").fetchone()
+            db.execute("PRAGMA schema_version").fetchone()  # a first read makes SQLite open the log and its index
     except sqlite3.OperationalError as error:
         if not has_lock and sqlite_code(error) not in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY):
             raise  # a node may have started, so a copy would be torn
         return _uri_of_copy(file, cleanup)  # SQLite can't create the index here
     return uri
+
+
+def _check_readable(file: BinaryIO) -> None:
+    """Read to the end of a file, only to raise `OSError` if the disk can't read a block."""
+    while file.read(SPARE_BYTES):
+        pass
 
 
 def _remove_unless_used(index: Path) -> None:
@@ -432,8 +439,8 @@ class WriteAheadLog:
         self._file = file
         self._page_bytes = page_bytes
         self._copied_index = _last_index(db)
-        self._verified: dict[int, int] = {}  # a CRC of each chunk that `verify` has accepted, by its first frame
-        self._filled = 0  # the offset up to which `_fill_ahead` has nothing more to do
+        self._verified_crcs: dict[int, int] = {}  # of the chunks that `verify` has accepted, by first frame
+        self._zeroed_until = 0  # the offset up to which `_fill_ahead` has nothing more to do
         self.must_stay = False
         """Whether closing must leave the log as it is, because something has failed (rule 6)."""
         with ExitStack() as opened:
@@ -470,7 +477,7 @@ class WriteAheadLog:
         return _INDEX_HEADER.unpack(read_at(self._index.fileno(), _INDEX_HEADER.size, 0))
 
     def finish_commit(self) -> None:
-        """Make the last commit survive a power cut. Call this after each one (rule 1).
+        """Make the last commit survive a power cut. Call this after each one.
 
         On macOS, SQLite's own sync ends in the disk's cache. `PRAGMA fullfsync` is no remedy: Apple's build of SQLite
         is reported to use `F_BARRIERFSYNC` for it, which only keeps the writes in order.
@@ -501,13 +508,13 @@ class WriteAheadLog:
         """Write zeros where the next frames will go. The first sync of a block that was only allocated takes about
         twice as long, because the file system must also record that the block is in use."""
         end = HEADER_BYTES + frames * (FRAME_HEADER_BYTES + self._page_bytes)
-        if self._filled >= end + LOOK_EVERY // 2:
+        if self._zeroed_until >= end + LOOK_EVERY // 2:
             return
-        start = max(self._filled, end + -end % _ZEROS)
-        self._filled = start + LOOK_EVERY
+        start = max(self._zeroed_until, end + -end % _ZEROS)
+        self._zeroed_until = start + LOOK_EVERY
         zeros = bytes(_ZEROS)
         with ignoring(OSError):  # commits are only slower without the zeros
-            for offset in range(start, self._filled, _ZEROS):
+            for offset in range(start, self._zeroed_until, _ZEROS):
                 if read_at(self._log.fileno(), _ZEROS, offset) == zeros:  # never change the log's content or size
                     write_at(self._log.fileno(), zeros, offset)
 
@@ -516,7 +523,8 @@ class WriteAheadLog:
         return self.mark is not None and self.mark.copied_index == EXACT
 
     def _record(self, db: sqlite3.Connection, mark: HighWaterMark) -> None:
-        """Sync to the mark what would reveal the loss of the log, unless it is there already (rule 4)."""
+        """Write and sync what the high-water mark needs to reveal a lost write-ahead log, unless it is there already:
+        the log's size and, if no entry is newer than the last checkpoint, also the vote and the last index."""
         last_index = _last_index(db)
         if last_index > self._copied_index:
             mark.note_wal(self._size(), self._copied_index)
@@ -546,7 +554,7 @@ class WriteAheadLog:
         return not busy and bool(frames == copied)
 
     def forget_size(self) -> None:
-        """Clear the record of the log's size (rule 4). That also syncs the mark's slots, which still reveal a loss."""
+        """Clear the record of the log's size. That also syncs the mark's slots, which still reveal a loss."""
         if self.mark is not None:
             self.mark.note_wal(0)
 
@@ -559,7 +567,7 @@ class WriteAheadLog:
         """Like `empty`, but then give the log its normal size again."""
         if emptied := self.empty(db):
             presize(self._file, self._page_bytes, sync_first=self.mark is not None)
-            self._filled = 0
+            self._zeroed_until = 0
         return emptied
 
     def verify(self, read: Callable[[int, int, int], bytes] = read_from_disk) -> Iterator[int]:
@@ -574,19 +582,19 @@ class WriteAheadLog:
         chain = _Chain(read(self._log.fileno(), HEADER_BYTES, 0))
         if not chain.has_header or chain.salts != salts:
             raise schema.Damage(f"the header of {name} is damaged")
-        size = chain.frame_bytes
+        frame_bytes = chain.frame_bytes
         for first in range(0, frames, _VERIFY_FRAMES):
             count = min(_VERIFY_FRAMES, frames - first)
-            data = read(self._log.fileno(), count * size, HEADER_BYTES + first * size)
+            data = read(self._log.fileno(), count * frame_bytes, HEADER_BYTES + first * frame_bytes)
             crc = zlib.crc32(data, zlib.crc32(salts + count.to_bytes()))
-            if crc == self._verified.get(first):  # this is far cheaper than SQLite's checksum in Python
-                chain.skip(data[-size:])
+            if crc == self._verified_crcs.get(first):  # unchanged since the last check, so skip SQLite's slow checksum
+                chain.skip(data[-frame_bytes:])
             else:
                 for number in range(count):
-                    frame = data[number * size : (number + 1) * size]
+                    frame = data[number * frame_bytes : (number + 1) * frame_bytes]
                     if frame[8:16] != salts or not chain.verify(frame):
                         raise schema.Damage(f"{name} is damaged in frame {first + number + 1}")
-                self._verified[first] = crc
+                self._verified_crcs[first] = crc
             yield len(data)
             if self._committed()[1] != salts:  # the log has started over
                 return

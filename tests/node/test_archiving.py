@@ -289,7 +289,7 @@ def test_a_single_node_does_not_start_over_but_can_be_restored(tmp_path, lost):
         with ReplicatedDict(tmp_path / name, archive=lost) as d:
             assert d.increment("n") == expected
     assert (Archive(lost).at(None)["n"], Archive(part).at(None)["n"]) == (4, 2)
-    with pytest.raises(HistoryLost, match=rf"earlier part.*{part.name}"):
+    with pytest.raises(HistoryLost, match=rf"earlier cluster.*{part.name}"):
         Archive(lost).at(1000)
     assert Archive(lost).at(1).revision == 1
 

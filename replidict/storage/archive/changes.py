@@ -59,16 +59,16 @@ class KeyHistory:
 
     def _read_part(self, source: Contents, progress: Progress) -> None:
         """Replay one part of the archive. After each gap in its log, continue from the next snapshot."""
-        bases: list[SnapshotFile] = []  # the first snapshot after each gap
+        start_snapshots: list[SnapshotFile] = []  # the first snapshot after each gap
         for base in source.snapshots:
-            if not bases or base.index > source.reach(bases[-1].index):
-                bases.append(base)
+            if not start_snapshots or base.index > source.reach(start_snapshots[-1].index):
+                start_snapshots.append(base)
         reached = -1
-        for done, base in enumerate(bases):
-            if done:
+        for done, base in enumerate(start_snapshots):
+            if done > 0:
                 self.gaps += gap_after(source, reached)
             reached = source.reach(base.index)
-            share = share_of(progress, done / len(bases), (done + 1) / len(bases))
+            share = share_of(progress, done / len(start_snapshots), (done + 1) / len(start_snapshots))
             replay = self._jump_to(source, base, share)
             replay.run(reached, partial(self._report_entry, replay))
         if reached < source.last_index:
@@ -76,37 +76,43 @@ class KeyHistory:
 
     def _jump_to(self, source: Contents, base: SnapshotFile, progress: Progress) -> Replay:
         """Continue from a snapshot, and report how it differs from the state before the gap or the restore."""
-        known = {}
-        before = None
-        if (old := self._replay) is not None:
-            known = {key: (item.key, item.revision) for key, item in old.items.items() if self._wanted(key)}
-            before = old.revision
-            old.discard()
+        old_versions = {}
+        old_revision = None
+        if (old_replay := self._replay) is not None:
+            old_versions = {
+                key: (item.key, item.revision) for key, item in old_replay.items.items() if self._wanted(key)
+            }
+            old_revision = old_replay.revision
+            old_replay.discard()
             self._replay = None
         replay = Replay(source, base, self._codec, progress)
         self._replay = replay
-        found: list[StoredVersion] = []
+        differences: list[StoredVersion] = []
         for key, item in replay.items.items():
             if not self._wanted(key):
                 continue
-            old_version = known.pop(key, None)
+            old_version = old_versions.pop(key, None)
             if old_version != (item.key, item.revision):
-                was_restored = before is not None and item.revision <= before
+                was_restored = old_revision is not None and item.revision <= old_revision
                 revision = replay.revision if was_restored else item.revision
-                found.append(StoredVersion(item.key, revision, None, "set", item.value, before))
-        # The keys that are left in `known` are not in the snapshot.
-        found += (StoredVersion(key, replay.revision, None, "delete", None, before) for key, _ in known.values())
-        for version in sorted(found, key=lambda each: each.revision):
+                differences.append(StoredVersion(item.key, revision, None, "set", item.value, old_revision))
+        # The keys that are left in `old_versions` are not in the snapshot.
+        differences += (
+            StoredVersion(key, replay.revision, None, "delete", None, old_revision) for key, _ in old_versions.values()
+        )
+        for version in sorted(differences, key=lambda each: each.revision):
             self._report(version)
         return replay
 
     def _report_entry(self, replay: Replay) -> None:
         """Report the changes that the last entry has made. If a transaction writes a key twice, the last one counts."""
         seconds = None if replay.stamp is None else replay.stamp.time
-        for part in replay.take_events():
-            changes: Iterable[KeyChange] = (each for each in part if self._wanted(canonical_key(each.key)))
-            if not isinstance(part, Removal):  # a `Removal` may be huge, and never repeats a key
-                changes = {(each.revision, canonical_key(each.key)): each for each in changes}.values()
-            for each in changes:
-                kind = "delete" if each.kind == "clear" else each.kind
-                self._report(StoredVersion(each.key, each.revision, seconds, kind, each.value, each.revision - 1))
+        for events in replay.take_events():
+            changes: Iterable[KeyChange] = (change for change in events if self._wanted(canonical_key(change.key)))
+            if not isinstance(events, Removal):  # a `Removal` may be huge, and never repeats a key
+                changes = {(change.revision, canonical_key(change.key)): change for change in changes}.values()
+            for change in changes:
+                kind = "delete" if change.kind == "clear" else change.kind
+                self._report(
+                    StoredVersion(change.key, change.revision, seconds, kind, change.value, change.revision - 1)
+                )

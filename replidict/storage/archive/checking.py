@@ -32,23 +32,24 @@ def check_archive(source: Contents, progress: Progress) -> CheckedArchive:
     reads = [partial(source.read, file) for file in source.segments]
     checks = loads + reads
     for done, check in enumerate(checks, 1):
-        with _noting(damage):
+        with _collecting_damage(damage):
             check()
         progress(done / len(checks) / 2)
     latest = None
-    with _noting(damage):
+    with _collecting_damage(damage):
         latest = state_at(source, None, DEFAULT_CODEC, share_of(progress, 0.5, 1))
-    ends = sorted({source.reach(file.index) for file in source.snapshots})
-    gaps = [gap for end in ends for gap in gap_after(source, end)]
+    replayable_ends = sorted({source.reach(file.index) for file in source.snapshots})
+    gaps = [gap for end in replayable_ends for gap in gap_after(source, end)]
     return CheckedArchive(source, latest, damage, gaps)
 
 
 @contextmanager
-def _noting(damage: list[str]) -> Iterator[None]:
+def _collecting_damage(damage: list[str]) -> Iterator[None]:
     """Catch the block's error, and add its message to `damage`, in place of any shorter one about the same file."""
     try:
         yield
     except (HistoryLost, StorageError) as error:
         if has_vanished(error):
             raise
-        damage[:] = [*(each for each in damage if each not in str(error)), str(error)]
+        damage[:] = [message for message in damage if message not in str(error)]
+        damage.append(str(error))

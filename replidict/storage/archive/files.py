@@ -96,19 +96,19 @@ class Files(NamedTuple):
 
 def listing(names: Iterable[str]) -> Files:
     """Return the snapshots and segments among these files."""
-    found = Files([], [])
+    files = Files([], [])
     for name in names:
         if match := _NAME.fullmatch(name):
             first = int(match[1])
-            second = int(match[2])
+            last_or_revision = int(match[2])
             seconds = parse_time(match[3])
             if match[4] == "db":
-                found.snapshots.append(SnapshotFile(name, first, second, seconds))
+                files.snapshots.append(SnapshotFile(name, first, last_or_revision, seconds))
             else:
-                found.segments.append(SegmentFile(name, first, second, seconds))
-    found.snapshots.sort(key=lambda file: file[1:])
-    found.segments.sort(key=lambda file: file[1:])
-    return found
+                files.segments.append(SegmentFile(name, first, last_or_revision, seconds))
+    files.snapshots.sort(key=lambda file: file[1:])
+    files.segments.sort(key=lambda file: file[1:])
+    return files
 
 
 def local_time(seconds: float) -> str:
@@ -137,8 +137,8 @@ def latest_time(entries: Iterable[Entry]) -> int:
 
 
 def encode_segment(entries: Sequence[Entry], uploader: Owner | None = None) -> tuple[str, bytes]:
-    """Return the name and the content of a segment with these consecutive entries. `uploader` is None for
-    the local history."""
+    """Return the name and the content of a segment with these consecutive entries. With an `uploader`, the entries are
+    compressed and followed by that cluster's ids. A node's local history passes None."""
     plain = bytearray()
     _encode_into(entries, plain)  # unlike `encode`, this doesn't crash if memory runs out
     kind = _PLAIN
@@ -164,24 +164,25 @@ def declared_size(place: ArchivePlace, file: SnapshotFile) -> int:
 
 
 def read_segment(
-    place: ArchivePlace, file: SegmentFile, check: Callable[[Owner, str], None] | None = None
+    place: ArchivePlace, file: SegmentFile, check_owner: Callable[[Owner, str], None] | None = None
 ) -> list[Entry]:
-    """Return the entries of a segment. Raises `StorageError` if it can't be read or is damaged. `check` is called with
-    the segment's owner and path."""
+    """Return the entries of a segment. Raises `StorageError` if it can't be read or is damaged. `check_owner` is called
+    with the segment's owner and path."""
     where = f"{place}/{file.name}"
     try:
         content = memoryview(place.read(file.name))
     except OSError as error:
         raise StorageError(f"{where}: can't be read: {error}") from error
-    rest = content[len(MAGIC) + 4 :]
+    kind_and_body = content[len(MAGIC) + 4 :]
     if content[: len(MAGIC)] != MAGIC:
         raise StorageError(f"{where}: damaged, or written by a newer release: it lacks the header of a log segment")
     if not is_intact(content):
         raise StorageError(f"{where}: damaged: its checksum is wrong")
     stream = zlib.decompressobj()
-    entries = _decode(stream.decompress(rest[1:]) if rest[:1] == _COMPRESSED else rest[1:])
-    if check is not None:
-        check(Owner(*stream.unused_data.decode().split(" ")[:2]), where)
+    entries = _decode(stream.decompress(kind_and_body[1:]) if kind_and_body[:1] == _COMPRESSED else kind_and_body[1:])
+    if check_owner is not None:
+        owner_ids = stream.unused_data.decode().split(" ")[:2]  # they follow the compressed entries
+        check_owner(Owner(*owner_ids), where)
     if (entries[0].index, len(entries)) != (file.first, file.last - file.first + 1):
         raise StorageError(
             f"{where}: damaged: it has the log entries {entries[0].index} to {entries[-1].index}, unlike its name"

@@ -112,35 +112,35 @@ class HostKeyCheck(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]  # para
         lines = [line for line in _read_lines() if any(map(line.names, {*names, self._host}))]
         self._revoked = {line.key: line for line in lines if line.marker == _REVOKED}
         listed = [line for line in lines if line.marker != _REVOKED]
-        self._own = [line for line in listed if any(map(line.names, names))]
-        self._vouching = self._own or listed  # a line without a port can vouch for a server on any port
+        self._exact_lines = [line for line in listed if any(map(line.names, names))]  # for this host and port
+        self._trusted_lines = self._exact_lines or listed  # a line without a port can vouch for a server on any port
 
     def transport(self, *arguments: Any, **named: Any) -> paramiko.Transport:
         """Return a transport that asks a server with several keys for one that can be checked. The types of listed keys
         come first, because a certificate for another key may be invalid."""
         transport = paramiko.Transport(*arguments, **named)
         options = transport.get_security_options()
-        known = {line.key_type for line in self._vouching if not line.marker}
-        if "ssh-rsa" in known:
-            known |= {"rsa-sha2-512", "rsa-sha2-256"}
-        types = [*options.key_types]
-        if any(line.marker == _AUTHORITY for line in self._vouching):
-            types = [each + _CERTIFICATE for each in types] + types
-        options.key_types = sorted(types, key=lambda each: each.removesuffix(_CERTIFICATE) not in known)
+        listed_types = {line.key_type for line in self._trusted_lines if not line.marker}
+        if "ssh-rsa" in listed_types:
+            listed_types |= {"rsa-sha2-512", "rsa-sha2-256"}
+        key_types = [*options.key_types]
+        if any(line.marker == _AUTHORITY for line in self._trusted_lines):
+            key_types = [each + _CERTIFICATE for each in key_types] + key_types
+        options.key_types = sorted(key_types, key=lambda each: each.removesuffix(_CERTIFICATE) not in listed_types)
         return transport
 
     def missing_host_key(self, client: paramiko.SSHClient, hostname: str, key: paramiko.PKey) -> None:
         """Raise an error unless the server is trusted. paramiko calls this before it sends any credentials."""
-        # What the server has presented, by the marker of the lines that could vouch for it.
+        # A line without a marker must have the server's own key, and an authority's line the key that signed it.
         presented = {"": key.get_base64(), _AUTHORITY: _authority_of(key, self._host)}
-        for each in presented.values():
-            if each in self._revoked:
-                line = self._revoked[each]
+        for presented_key in presented.values():
+            if presented_key in self._revoked:
+                line = self._revoked[presented_key]
                 raise self._refusal(f"is revoked in line {line.number} of {line.file}", "Give the server a new key")
-        if any(presented.get(line.marker) == line.key for line in self._vouching):
+        if any(presented.get(line.marker) == line.key for line in self._trusted_lines):
             return
-        if self._own:
-            raise self._mismatch(self._own[0])
+        if self._exact_lines:
+            raise self._mismatch(self._exact_lines[0])
         if self._if_unknown is not None:
             self._if_unknown.missing_host_key(client, self._name, key)
         elif self._name not in _unsaved:

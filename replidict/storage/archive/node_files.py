@@ -78,7 +78,7 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
     """Return the automatic snapshots in a node's directory, oldest first, each with the id of the node that took it.
     Raises `OSError`."""
     folder = directory / SNAPSHOTS
-    found = []
+    snapshots = []
     for path in folder.iterdir() if folder.is_dir() else ():
         if match := _NAME.fullmatch(path.name):
             try:
@@ -90,8 +90,8 @@ def automatic_snapshots(directory: Path) -> list[tuple[SnapshotFile, str]]:
                 index = UNREADABLE
                 node_id = ""
             file = SnapshotFile(f"{SNAPSHOTS}/{path.name}", index, revision=int(match[1]), time=parse_time(match[2]))
-            found.append((file, node_id))
-    return sorted(found, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
+            snapshots.append((file, node_id))
+    return sorted(snapshots, key=lambda pair: (pair[0].revision, pair[0].index, pair[0].time))
 
 
 def snapshots_of(directory: Path, ids: Collection[str]) -> list[SnapshotFile]:
@@ -113,13 +113,13 @@ def damage_in_history(directory: Path) -> list[str]:
     """Check the snapshots and segments of a stopped node, and describe the damaged ones. Raises `OSError`."""
     files: list[SnapshotFile | SegmentFile] = [file for file, _ in automatic_snapshots(directory)]
     files += listing(f"{HISTORY}/{name}" for name in Folder(directory / HISTORY).names()).segments
-    found = []
+    messages = []
     for file in files:
         try:
             check_file(Folder(directory), file)
         except StorageError as error:
-            found.append(str(error))
-    return found
+            messages.append(str(error))
+    return messages
 
 
 class CommitMark:
@@ -148,7 +148,7 @@ class CommitMark:
     def read(path: Path) -> tuple[int, int]:
         """Return the index and the term, or zeros if the file is missing or the disk can't read it. If it is damaged,
         they are wrong, but SQLite can still compare them. Raises `OSError`."""
-        last = None
+        previous_content = None
         while True:  # until two reads agree, because the node may be changing a number
             try:
                 content = path.read_bytes()
@@ -156,8 +156,9 @@ class CommitMark:
                 if isinstance(error, FileNotFoundError) or is_io_error(error):
                     return 0, 0
                 raise
-            if content == last:
+            if content == previous_content:
                 content = content.ljust(_MARK.size, b"\0")
                 readings = _MARK.unpack_from(content), _OLD_MARK.unpack_from(content)
-                return min(readings, key=lambda numbers: max(map(abs, numbers)))  # the wrong order gives huge numbers
-            last = content
+                # Of the two byte orders, the wrong one gives huge numbers.
+                return min(readings, key=lambda numbers: max(map(abs, numbers)))
+            previous_content = content

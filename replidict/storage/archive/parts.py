@@ -6,7 +6,7 @@ Rules:
 1. A part is named by its number, the cluster's random identity, and its id. `restore` and `recover` keep the identity,
    and renew the id. A cluster that is created again at the same addresses may have the same id, but not the identity.
 2. Readers get the latest part. They are warned of its *rivals*: parts that were still written when it had begun. The
-   latest part may then be that of a trial copy, but it is more often that of a successor, and both look the same.
+   latest part may then be that of a test cluster, but it is more often that of a successor, and both look the same.
    Only if two parts have the highest number, none is the latest, and a person must choose.
 3. A folder counts only once it has a complete file.
 """
@@ -71,12 +71,12 @@ def owner_named(folder: str) -> Owner:
 
 def parts_of(archive: ArchivePlace) -> dict[Part, PartContent]:
     """Return the parts of an archive, oldest first. Raises `OSError`."""
-    found: dict[Part, PartContent] = {}
+    contents: dict[Part, PartContent] = {}
     for part in sorted(filter(None, map(part_named, archive.folders()))):
         sizes = archive.sub(part.name).sizes()
         if any(files := listing(sizes)):
-            found[part] = PartContent(sizes, files)
-    return found
+            contents[part] = PartContent(sizes, files)
+    return contents
 
 
 def rivals(parts: dict[Part, PartContent]) -> list[Part]:

@@ -70,17 +70,17 @@ class Folder(ArchivePlace):
 
     @override
     def sizes(self) -> dict[str, int]:
-        def refuse(error: OSError) -> None:
+        def raise_unless_missing(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError):
                 raise error
 
-        found: dict[str, int] = {}
-        for folder, _, files in os.walk(self.path, onerror=refuse):
+        sizes: dict[str, int] = {}
+        for folder, _, files in os.walk(self.path, onerror=raise_unless_missing):
             prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
             for name in files:
                 with suppress(FileNotFoundError):  # it has just been pruned
-                    found[prefix + name] = os.path.getsize(os.path.join(folder, name))
-        return found
+                    sizes[prefix + name] = os.path.getsize(os.path.join(folder, name))
+        return sizes
 
     @override
     def read(self, name: str, limit: int | None = None) -> bytes:

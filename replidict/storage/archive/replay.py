@@ -88,11 +88,11 @@ class Replay(StateMachine):
         self._limit = limit
         self._revision = 0
         super().__init__(codec, _NEVER)
-        loaded = 0 if base is BEGINNING else 0.5
+        loading_share = 0 if base is BEGINNING else 0.5
         self.source = source
-        self._report = share_of(progress, loaded, 1)
+        self._progress = share_of(progress, loading_share, 1)
         try:
-            state, self.term = source.load(base, share_of(progress, 0, loaded))
+            state, self.term = source.load(base, share_of(progress, 0, loading_share))
         except StorageError as error:
             raise StorageError(f"{error}. {_advice_without(source, base)}") from error.__cause__
         self.restore(state)
@@ -100,24 +100,24 @@ class Replay(StateMachine):
         self.stamp: Stamp | None = None
         """The stamp that belongs to the entry that was applied last, if it is known."""
         self._now = time.time()
-        self._latest: float = 0 if is_impossible(base.time, self._now) else base.time  # the latest trusted time
-        self.epoch = (self._latest or self._now) - self.coordination.clock.now / 1000
+        self._latest_trusted_time: float = 0 if is_impossible(base.time, self._now) else base.time
+        self.epoch = (self._latest_trusted_time or self._now) - self.coordination.clock.now / 1000
         """The wall time at which the cluster's clock would have shown 0, for its deadlines."""
         self.ambiguity: HistoryLost | None = None
-        """Names the revisions to choose from, if the time that was asked for may also mean another state (rule 5)."""
+        """Names the revisions to choose from, if the time that was asked for may also mean another state."""
         self.highest_revision = 0
         """The highest revision that the names of the archive's snapshots show, also after this state."""
         self._base = base
         self._values = value_file.ValueFile()
         self.rose_at: int | None = None
         """The index of the first entry since the last write that raised the feature level, or None."""
-        self._written: float | None = None  # when the last revision was made
+        self._written_at: float | None = None  # when the last revision was made
 
     def describe(self) -> str:
         """Say which revision and cluster this state belongs to, and when it was written."""
         when = "its time is unknown" if self._revision else "the empty dict"
-        if self._written is not None:
-            when = f"written at {local_time(self._written)}"
+        if self._written_at is not None:
+            when = f"written at {local_time(self._written_at)}"
         elif self._base.time and self._revision == self._base.revision:
             when = f"as saved at {local_time(self._base.time)}"
         elif self._base.time:
@@ -188,15 +188,15 @@ class Replay(StateMachine):
                     if after_entry is not None:
                         after_entry()
                 self._move_to_file(self.take_changes())
-                self.take_events()
-                self._report((self.applied_index - first) / (last - first))
+                self.take_events()  # drop them, or they would pile up in memory
+                self._progress((self.applied_index - first) / (last - first))
         if self.coordination.queues.series:
-            adopt_new(self, self._changes.rows)  # an interrupted batch has not got to this
+            adopt_new(self, self._changes.rows)  # `_AtLimit` may have interrupted a batch before it did this
         self.settled = self._revision
-        self.take_changes()
+        self.take_changes()  # nobody needs the remaining changes and events, so drop them
         self.take_events()
         self.source.check_owner(Owner(identity_in(self.system_rows)), f"the first segment of {self.source.name}")
-        self._report(1.0)
+        self._progress(1.0)
 
     def _move_to_file(self, changes: Changes) -> None:
         """Move the new values out of memory, if the state is large."""
@@ -204,7 +204,7 @@ class Replay(StateMachine):
             keys = {canonical_key(row.key) for row in changes.rows if len(row.value or b"") >= value_file.SMALLEST}
             for key in keys:
                 if (item := self.items.get(key)) is not None:
-                    if self.quotas:  # or its order of eviction would keep the old item in memory
+                    if self.quotas:  # a quota's eviction order would otherwise keep the old item in memory
                         self.quotas.before_change(key, item)
                     self.items[key] = self._values.make_item(item.stored_key, item.value, item.revision, item.position)
             if self.quotas:
@@ -224,9 +224,9 @@ class Replay(StateMachine):
         """Apply one entry, and keep track of when it was written, and of whether it has raised the feature level."""
         if (stamp := stamp_of(entry.command)) is not None:
             self.stamp = stamp
-            # By a clock that was behind, keys would seem to have expired, and a revert would not bring them back.
-            if stamp.time >= self._latest - TOLERANCE and not is_impossible(stamp.time, self._now):
-                self._latest = max(self._latest, stamp.time)
+            # Ignore stamps from a wrong clock: keys could seem to have expired, and a revert would leave them out.
+            if stamp.time >= self._latest_trusted_time - TOLERANCE and not is_impossible(stamp.time, self._now):
+                self._latest_trusted_time = max(self._latest_trusted_time, stamp.time)
                 self.epoch = stamp.time - stamp.cluster_ms / 1000
         old_revision = self._revision
         old_level = self.level
@@ -235,7 +235,7 @@ class Replay(StateMachine):
         finally:  # `_AtLimit` may interrupt the entry after some of its changes
             has_new_revision = self._revision != old_revision
             if has_new_revision and self.stamp is not None:
-                self._written = self.stamp.time
+                self._written_at = self.stamp.time
             is_write = cmd.changes_state(entry.command) and not cmd.is_tick(entry.command)
             if has_new_revision or (is_write and self._limit == _NEVER):
                 self.rose_at = None
@@ -305,8 +305,8 @@ def best_state(source: Contents, when: When, codec: Codec, progress: Progress = 
 
 
 def _may_be_in(earlier: Contents, when: When, latest: Contents) -> bool:
-    """Whether to look for a state in an earlier part (rule 4). That part's last state must not pass for a later time,
-    whose state may have been pruned from the latest part."""
+    """Whether to look for a state in the part of an earlier cluster. For a time after that part ends, its last state
+    would be the wrong answer: the right one may have been pruned from the latest part."""
     if when is None or not latest.snapshots:
         return False
     first = latest.snapshots[0]
@@ -339,15 +339,15 @@ def _state_at_revision(source: Contents, revision: int, codec: Codec, progress: 
 def _state_at_time(source: Contents, when: dt.datetime, codec: Codec, progress: Progress) -> Replay:
     """Find the log index that a time stands for, even if a clock was wrong, and return the state there."""
     seconds = when.timestamp()
-    marks = _stamps_around(source, seconds)
-    ends = ends_at(marks, seconds, time.time(), source.last_index)  # empty unless a clock was wrong
-    if len(ends) == 1:
+    stamps = _stamps_around(source, seconds)
+    candidate_ends = ends_at(stamps, seconds, time.time(), source.last_index)  # empty unless a clock was wrong
+    if len(candidate_ends) == 1:
         logger.warning("%s has times from a wrong clock, so they are estimated from the other writes", source.name)
-        [end] = ends
-        before = [mark.entry for mark in marks if mark.entry <= end]
-        is_archived = bool(before) and source.reach(before[-1]) >= end
+        [end] = candidate_ends
+        stamped_indexes = [each.entry for each in stamps if each.entry <= end]
+        is_archived = bool(stamped_indexes) and source.reach(stamped_indexes[-1]) >= end
         return _state_at_index(source, end if is_archived else None, when, codec, progress)
-    ambiguity = _ambiguity(source, ends, when, codec) if ends else None
+    ambiguity = _ambiguity(source, candidate_ends, when, codec) if candidate_ends else None
     try:
         replay = _state_at_index(source, _index_at(source, seconds), when, codec, progress)
     except HistoryLost as error:
@@ -410,17 +410,18 @@ def _state_at_index(
 def _index_at(source: Contents, seconds: float) -> int | None:
     """Return the index of the last entry that was certainly written by this time, or None if that is unknown."""
     index = source.last_index
-    is_known = seconds >= time.time()
-    later = next((file for file in source.segments if file.time > seconds), None)
-    if later is not None:
+    is_known = seconds >= time.time()  # whether the state at `index` is known to have existed by then
+    first_late_segment = next((file for file in source.segments if file.time > seconds), None)
+    if first_late_segment is not None:
+        # Advance stamp by stamp. A stamp dates its entry, and the later entries of the same second.
         is_doubtful = False  # whether the writes after `index`, which share a stamp, may be too late
-        for at, stamp in _stamps(source, later.first - 1):
+        for stamped_index, stamp in _stamps(source, first_late_segment.first - 1):
             previous_is_in_time = 0 < stamp.previous <= seconds
             if is_doubtful and not previous_is_in_time:
                 break
             is_known = is_known or previous_is_in_time or stamp.time <= seconds
             is_doubtful = stamp.until > seconds
-            index = at - 1 if is_doubtful else source.reach(at)
+            index = stamped_index - 1 if is_doubtful else source.reach(stamped_index)
             if max(stamp.time, stamp.unadjusted) > seconds:
                 break
     return index if is_known or _was_reached_by(source, index, seconds) else None
@@ -446,35 +447,36 @@ def _stamps(source: Contents, after: int) -> Iterator[tuple[int, Stamp]]:
 def _stamps_around(source: Contents, seconds: float) -> list[Stamped]:
     """Return the stamps that show what a time means. Damaged segments are skipped, so that earlier states can still
     be restored."""
-    after = 0
-    found: list[Stamped] = []
+    last_read = 0
+    stamps: list[Stamped] = []
     for file in segments_around(source.segments, seconds, time.time()):
         try:
-            entries = source.read(file)[max(after + 1 - file.first, 0) :]
+            entries = source.read(file)[max(last_read + 1 - file.first, 0) :]
         except StorageError as error:
             if has_vanished(error):
                 raise
             continue
-        found += (Stamped(each.index, each.term, stamp) for each in entries if (stamp := stamp_of(each.command)))
-        after = file.last
-    return found
+        stamps += (Stamped(each.index, each.term, stamp) for each in entries if (stamp := stamp_of(each.command)))
+        last_read = file.last
+    return stamps
 
 
-def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None = None) -> HistoryLost:
-    """Return an error that says what the archive has instead. `ended` is a replay that has met a gap or the end."""
+def history_lost(source: Contents, codec: Codec, what: str, ended_replay: Replay | None = None) -> HistoryLost:
+    """Return the error for a state that the archive lacks. It lists the ranges of revisions that the archive has.
+    `ended_replay` is a replay that has met a gap or the end, which saves replaying that range again."""
     by_reach: dict[int, list[SnapshotFile]] = {}  # the snapshots, by the last index that the log leads to from them
     for file in source.snapshots:
         by_reach.setdefault(source.reach(file.index), []).append(file)
     ranges = []
-    current = 0
+    last_revision = 0
     for last, files in by_reach.items():
-        current = files[-1].revision
-        if ended is not None and ended.applied_index == last:
-            current = ended.revision
+        last_revision = files[-1].revision
+        if ended_replay is not None and ended_replay.applied_index == last:
+            last_revision = ended_replay.revision
         elif last > files[-1].index:
             with suppress(StorageError):
-                current = _revision_at(source, files[-1], last, codec)
-        ranges.append(f"the revisions {files[0].revision} to {current}{_period(source, files[0], last)}")
+                last_revision = _revision_at(source, files[-1], last, codec)
+        ranges.append(f"the revisions {files[0].revision} to {last_revision}{_period(source, files[0], last)}")
     available = ", and ".join(ranges) or "no snapshot to start from"
     text = f"{source.name} doesn't have {what}. It has {available}"
     for last in by_reach:
@@ -482,8 +484,8 @@ def history_lost(source: Contents, codec: Codec, what: str, ended: Replay | None
     text += "".join(f". {source.place}/{file.name} is damaged" for file in source.unreadable)
     if source.earlier:
         listed = ", ".join(f"{part.name} (up to {local_time(part.written)})" for part in source.earlier)
-        text += f". For the time before a restore, read an earlier part instead: {listed}"
-    return HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, current)
+        text += f". For the time before a restore, give the folder of an earlier cluster instead: {listed}"
+    return HistoryLost(text, source.snapshots[0].revision if source.snapshots else 0, last_revision)
 
 
 def _period(source: Contents, base: SnapshotFile, last: int) -> str:

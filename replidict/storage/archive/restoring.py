@@ -39,7 +39,7 @@ def restore(
     """Create a node at `path` with the state that an archive had at a revision or time, as `snapshot.restore` does for
     a backup. Raises `HistoryLost` or `StorageError`."""
     check_when(when)
-    with suppress(OSError):  # creating the node reports that
+    with suppress(OSError):  # if `path` can't be read, creating the node reports it
         if parts_of(Folder(path)) or any(listing(os.listdir(path))):
             raise StorageError(f"{path} is an archive, so no node can be created in it. Give an empty directory")
     if when is None and (backup := backup_at(location)):

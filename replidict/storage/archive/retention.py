@@ -17,16 +17,16 @@ from replidict.storage.archive.timeline import SKEW
 
 def older_than(files: Files, seconds: float, now: float) -> list[SnapshotFile]:
     """Return the snapshots that were complete at least this many seconds ago, oldest first."""
-    old: list[SnapshotFile] = []
-    pause = 0  # the longest later pause between two files; it may be a jump of the clock, so it doesn't count
-    following: int | None = None
+    old_snapshots: list[SnapshotFile] = []
+    longest_pause = 0  # between two later files; it may be a jump of the clock, so it doesn't count as age
+    next_time: int | None = None
     for time, snapshots in reversed(_dated(files, now)):
-        if following is not None:
-            pause = max(pause, following - time)
-        following = time
-        if time + 1 + pause <= now - seconds:
-            old[:0] = snapshots
-    return old
+        if next_time is not None:
+            longest_pause = max(longest_pause, next_time - time)
+        next_time = time
+        if time + 1 + longest_pause <= now - seconds:
+            old_snapshots = snapshots + old_snapshots
+    return old_snapshots
 
 
 def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
@@ -34,14 +34,14 @@ def _dated(files: Files, now: float) -> list[tuple[int, list[SnapshotFile]]]:
     with an implausible time gets the next plausible one."""
     dated: list[tuple[int, list[SnapshotFile]]] = []
     undated: list[SnapshotFile] = []
-    latest = 0
-    both: list[SegmentFile | SnapshotFile] = [*files.segments, *files.snapshots]
-    for file in sorted(both, key=lambda each: each.index if isinstance(each, SnapshotFile) else each.last):
+    latest_time = 0
+    all_files: list[SegmentFile | SnapshotFile] = [*files.segments, *files.snapshots]
+    for file in sorted(all_files, key=lambda each: each.index if isinstance(each, SnapshotFile) else each.last):
         if isinstance(file, SnapshotFile):
             undated.append(file)
-        if is_impossible(file.time, now) or file.time <= latest - SKEW:
+        if is_impossible(file.time, now) or file.time <= latest_time - SKEW:
             continue
-        latest = max(latest, file.time)
-        dated.append((latest, undated))
+        latest_time = max(latest_time, file.time)
+        dated.append((latest_time, undated))
         undated = []
     return dated

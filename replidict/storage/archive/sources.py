@@ -94,9 +94,9 @@ def _hint_at_old_files(path: Path) -> str:
     if not folders:
         return ""
     hint = f". What it had before a repair is in {' and '.join(map(str, folders))}, which can be restored, too"
-    left = [name for name in snapshot.node_files_in(path) if name != JOINING]
-    if left and FILE_NAME not in left:
-        hint += f". First move {', '.join(left)} there, because the repair was interrupted"
+    not_moved = [name for name in snapshot.node_files_in(path) if name != JOINING]
+    if not_moved and FILE_NAME not in not_moved:
+        hint += f". First move {', '.join(not_moved)} there, because the repair was interrupted"
     return hint
 
 
@@ -111,17 +111,17 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
     if not (parts := parts_of(place)):
         return _of_folder(place)
     *earlier, latest = parts
-    tied = [part for part in parts if part.number == latest.number]
-    if len(tied) > 1:
+    same_number = [part for part in parts if part.number == latest.number]
+    if len(same_number) > 1:
         raise StorageError(
-            f"{place}: several clusters have begun a part at once, so none is the latest: "
-            f"{describe_parts(place, parts, tied)}. Give the right one's folder, or move the others away"
+            f"{place}: several clusters began uploading at once, so it is unclear which one to read: "
+            f"{describe_parts(place, parts, same_number)}. Give the right one's folder, or move the others away"
         )
-    if found := rivals(parts):
+    if still_uploading := rivals(parts):
         logger.warning(
-            "reading the latest part, %s, although an earlier cluster kept uploading after it had begun: %s. If the "
-            "latest part is only that of a trial copy, give the earlier one's folder instead",
-            describe_parts(place, parts, [latest]), describe_parts(place, parts, found),
+            "reading %s, the folder of the newest cluster in this archive. But an older cluster kept uploading after "
+            "that one had started: %s. If the newest was only restored as a test, give the older one's folder instead",
+            describe_parts(place, parts, [latest]), describe_parts(place, parts, still_uploading),
         )  # fmt: skip
     source = Contents(place.sub(latest.name), parts[latest].files)
     source.earlier = [
@@ -132,28 +132,30 @@ def _of_latest_part(place: ArchivePlace) -> Contents:
 
 def _of_folder(place: ArchivePlace) -> Contents:
     """Read a folder that has no parts. Refuses one above several archives or nodes, whose files would be mixed."""
-    folders: dict[str, list[str]] = {}
+    files_by_folder: dict[str, list[str]] = {}
     for name in place.names():
         folder, _, file = name.rpartition("/")
         if file == FILE_NAME or any(listing([file])):
-            folders.setdefault(folder, []).append(file)
-    if not folders or "" in folders:
-        return Contents(place, listing(folders.get("", [])))
+            files_by_folder.setdefault(folder, []).append(file)
+    if not files_by_folder or "" in files_by_folder:
+        return Contents(place, listing(files_by_folder.get("", [])))
     # The archive is the parent of a part, or the node's directory above its history.
-    found = {each.rpartition("/")[0] if part_named(each) else each.partition(f"/{HISTORY}/")[0] for each in folders}
-    if len(found) > 1:
-        listed = ", ".join(str(place.sub(each)) for each in sorted(found))
+    archives = {
+        path.rpartition("/")[0] if part_named(path) else path.partition(f"/{HISTORY}/")[0] for path in files_by_folder
+    }
+    if len(archives) > 1:
+        listed = ", ".join(str(place.sub(path)) for path in sorted(archives))
         raise StorageError(f"{place} has several archives or nodes in it. Give one of them: {listed}")
-    return _open_place(place.sub(found.pop()))
+    return _open_place(place.sub(archives.pop()))
 
 
 def _of_backup(path: Path) -> Contents:
-    found = snapshot.describe(path)
-    taken = (
-        path.stat().st_mtime if found.origin is None else dt.datetime.fromisoformat(found.origin.taken_at).timestamp()
+    backup = snapshot.describe(path)
+    taken_at = (
+        path.stat().st_mtime if backup.origin is None else dt.datetime.fromisoformat(backup.origin.taken_at).timestamp()
     )
     source = Contents(
-        Folder(path.parent), Files([SnapshotFile(path.name, found.index, found.revision, int(taken))], [])
+        Folder(path.parent), Files([SnapshotFile(path.name, backup.index, backup.revision, int(taken_at))], [])
     )
     source.name = str(path)
     source.owner = Owner()
@@ -209,12 +211,12 @@ class Contents:
         segments = self.segments
         at = 0
         while after < last:
-            best = segments[at]  # segments may overlap, so pick the one that continues furthest
+            furthest = segments[at]  # segments may overlap, so pick the one that continues furthest
             while at < len(segments) and segments[at].first <= after + 1:
-                best = max(best, segments[at], key=lambda file: file.last)
+                furthest = max(furthest, segments[at], key=lambda file: file.last)
                 at += 1
-            yield self.read(best)[after + 1 - best.first : last + 1 - best.first]
-            after = best.last
+            yield self.read(furthest)[after + 1 - furthest.first : last + 1 - furthest.first]
+            after = furthest.last
 
     def read(self, file: SegmentFile) -> list[Entry]:
         """Return the entries of a segment."""
@@ -228,16 +230,16 @@ class Contents:
         try:
             with self.place.local(file.name) as path:
                 try:
-                    found, state = snapshot.load(path, progress, ValueFile().make_item)
+                    header, state = snapshot.load(path, progress, ValueFile().make_item)
                 except StorageError as error:
                     raise StorageError(str(error).replace(str(path), where, 1)) from error.__cause__
         except OSError as error:
             raise StorageError(f"{where}: can't be read: {error}") from error
-        if (found.index, found.revision) != (file.index, file.revision):
-            raise StorageError(f"{where}: damaged: it has revision {found.revision}, at log entry {found.index}")
-        cluster_id = "" if found.origin is None else found.origin.cluster_id
+        if (header.index, header.revision) != (file.index, file.revision):
+            raise StorageError(f"{where}: damaged: it has revision {header.revision}, at log entry {header.index}")
+        cluster_id = "" if header.origin is None else header.origin.cluster_id
         self.check_owner(Owner(identity_in(state.other_rows), cluster_id), where)
-        return Loaded(state, found.term)
+        return Loaded(state, header.term)
 
 
 def identity_in(system_rows: Mapping[str, bytes]) -> str:
@@ -284,8 +286,8 @@ class _NodeContents(Contents):
             text = error.finding if isinstance(error, DamagedStorageError) else f"{file}: can't be read: {error}"
             if not is_unreadable(error):
                 raise StorageError(
-                    f"{text}. Try again. To use the history without its newest changes, make a copy of the directory "
-                    "that lacks this file"
+                    f"{text}. Try again. To use the history without its newest changes, copy the directory, and delete "
+                    "this file from the copy"
                 ) from error
             if self.damage is not None and isinstance(error, DamagedStorageError):
                 text = self.damage.text  # it is more exact
@@ -315,15 +317,15 @@ class _NodeContents(Contents):
     def _history_alone(self) -> Files:
         """Return the files that can be used without the database."""
         histories = sorted(self._path.glob(f"{HISTORY}/*"), key=lambda each: each.stat().st_mtime)
-        newest = histories[-1].name if histories else ""
+        newest_node_id = histories[-1].name if histories else ""
         if len(histories) > 1:  # a wrong clock, or copying the directory, may have changed their order
             logger.warning(
                 "%s has the histories of several nodes, and %s is read, because it seems to be the latest. To read "
                 "another one, move this one away", self._path, histories[-1],
             )  # fmt: skip
-        found = automatic_snapshots(self._path)
-        snapshots = [each for each, node_id in found if len(histories) <= 1 or node_id == newest]
-        return Files(snapshots, self._segments(newest))
+        all_snapshots = automatic_snapshots(self._path)
+        snapshots = [each for each, node_id in all_snapshots if len(histories) <= 1 or node_id == newest_node_id]
+        return Files(snapshots, self._segments(newest_node_id))
 
     @override
     def without_history(self) -> Contents | None:
@@ -344,15 +346,16 @@ class _NodeContents(Contents):
         check_format(schema.format_of(db), self._path / FILE_NAME)
         metadata = schema.read_metadata(schema.metadata_rows(db))
         ids = node_ids(metadata["identity"], metadata.get("recovered"))
-        marked = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
-        mark = high_water_mark.read_mark(self._path) if self.damage is None else None
-        # Read the marks before the log, and list the segments after it, so that the log has what they leave out.
+        commit_mark = CommitMark.read(self._path / HISTORY / ids[-1] / COMMITTED)
+        high_water = high_water_mark.read_mark(self._path) if self.damage is None else None
+        # The node may be running. Read both marks before the log, so that the log has the entries that they name.
+        # List the segments after it, so that they have the entries that the log has dropped.
         db.execute("BEGIN")
         metadata = schema.read_metadata(schema.metadata_rows(db))
-        start = metadata["log_start"].index
+        log_start = metadata["log_start"].index
         applied = metadata["applied"]
         try:
-            committed = self._committed(db, metadata, marked, 0 if mark is None else mark.applied)
+            committed = self._committed(db, metadata, commit_mark, 0 if high_water is None else high_water.applied)
         except sqlite3.Error as error:
             if not is_unreadable(error):
                 raise
@@ -364,33 +367,37 @@ class _NodeContents(Contents):
         if not is_cut_short:
             self._check_received(metadata, committed)
             self._warn_of_undecided(db, committed)
-        # Files of the history that begin after `end` are ignored.
+        # Files of the history that begin after `history_limit` are ignored.
         if not self._with_history:
-            end = -inf
+            history_limit = -inf
         elif is_cut_short:
-            end = inf  # the history may have what the log has lost
+            history_limit = inf  # the history may have what the log has lost
         else:
-            (end,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (start,)).fetchone()
-        segments = [each for each in self._segments(ids[-1]) if each.first <= end]
-        snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= end]
+            (history_limit,) = db.execute("SELECT coalesce(max(idx), ?) FROM log", (log_start,)).fetchone()
+        segments = [each for each in self._segments(ids[-1]) if each.first <= history_limit]
+        snapshots = [each for each in snapshots_of(self._path, ids) if each.index <= history_limit]
 
         # Read the entries that only the Raft log has.
-        after = next((last for first, last in _spans(segments) if first <= start + 1 <= last), start)
-        self._tail = _intact_entries(db, after, committed)
-        if after + len(self._tail) < applied.index:  # continue from the state table, which includes the damaged entry
-            self._note_damaged(after + len(self._tail) + 1, may_lack_writes=False)
-            start = applied.index
-            after = start
-            self._tail = _intact_entries(db, after, committed)
-        if after + len(self._tail) < committed:
-            committed = after + len(self._tail)
+        tail_after = next((last for first, last in _spans(segments) if first <= log_start + 1 <= last), log_start)
+        self._tail = _intact_entries(db, tail_after, committed)
+        if (
+            tail_after + len(self._tail) < applied.index
+        ):  # continue from the state table, which includes the damaged entry
+            self._note_damaged(tail_after + len(self._tail) + 1, may_lack_writes=False)
+            log_start = applied.index
+            tail_after = log_start
+            self._tail = _intact_entries(db, tail_after, committed)
+        if tail_after + len(self._tail) < committed:
+            committed = tail_after + len(self._tail)
             self._note_damaged(committed + 1, may_lack_writes=True)
         if self._tail:
-            segments = [*segments, SegmentFile(FILE_NAME, after + 1, committed, latest_time(self._tail))]
+            segments = [*segments, SegmentFile(FILE_NAME, tail_after + 1, committed, latest_time(self._tail))]
             segments.sort(key=lambda each: each[1:])
 
         # A replay can start from the empty dict, or from a snapshot that the log continues without a gap.
-        gapless_after = next((first - 1 for first, last in _spans(segments) if first - 1 <= start <= last), start)
+        gapless_after = next(
+            (first - 1 for first, last in _spans(segments) if first - 1 <= log_start <= last), log_start
+        )
         has_whole_log = gapless_after == 0 and bool(segments)
         has_usable_snapshot = any(each.index >= gapless_after for each in snapshots)
         if not (has_whole_log or has_usable_snapshot):
@@ -422,19 +429,22 @@ class _NodeContents(Contents):
             self.damage = Finding(f"{self._path / FILE_NAME}: log entry {index} can't be read", may_lack_writes)
 
     def _committed(
-        self, db: sqlite3.Connection, metadata: dict[str, Any], marked: tuple[int, int], applied: int
+        self, db: sqlite3.Connection, metadata: dict[str, Any], commit_mark: tuple[int, int], applied: int
     ) -> int:
-        """Return the index of the last entry that is known to be committed. `marked` is from the history's
+        """Return the index of the last entry that is known to be committed. `commit_mark` is from the history's
         `CommitMark`, and `applied` from the high-water mark."""
-        last, known = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
+        last, committed = db.execute("SELECT coalesce(max(idx), 0), coalesce(max(committed), 0) FROM log").fetchone()
         if _is_only_member(metadata):
-            changes = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
-            if db.execute(changes, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone() is None:
-                known = last  # the only member commits whatever it has stored
-        if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", marked).fetchone():
-            known = max(known, marked[0])
-        known = max(known, applied)
-        return int(max(min(known, last), metadata["applied"].index))
+            find_later_configuration = "SELECT 1 FROM log WHERE idx > ? AND substr(command, 2, 1) IN (?, ?)"
+            if (
+                db.execute(find_later_configuration, (metadata["members"].index, *cmd.CONFIGURATIONS)).fetchone()
+                is None
+            ):
+                committed = last  # the only member commits whatever it has stored
+        if db.execute("SELECT 1 FROM log WHERE idx = ? AND term = ?", commit_mark).fetchone():
+            committed = max(committed, commit_mark[0])
+        committed = max(committed, applied)
+        return int(max(min(committed, last), metadata["applied"].index))
 
     def _last_written(self) -> int:
         files = (self._path / FILE_NAME, self._path / f"{FILE_NAME}-wal")
@@ -492,8 +502,8 @@ def _owner_of(db: sqlite3.Connection) -> Owner:
     rows: dict[str, bytes] = {}
     if schema.has_system_rows(schema.format_of(db)):
         with _until_damage():
-            found = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
-            rows = {name: data for name, data, crc in found if crc == schema.named_row_crc(name, data)}
+            cursor = db.execute("SELECT name, data, crc FROM kept WHERE name = 'identity'")
+            rows = {name: data for name, data, crc in cursor if crc == schema.named_row_crc(name, data)}
     return Owner(identity_in(rows), schema.read_metadata(schema.metadata_rows(db))["identity"].cluster_id)
 
 

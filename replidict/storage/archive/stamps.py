@@ -28,7 +28,7 @@ SET_BACK = 0.5
 _FIELDS = struct.Struct("<dddq")
 _HEAD = bytes((0xC7, _FIELDS.size, 1))  # MessagePack's `ext 8`, with the type 1
 _SIZE = len(_HEAD) + _FIELDS.size
-_PLAIN = cmd.encode(cmd.Batch(0, 0, 0, []))[0]  # the first byte of the longest command that gets stamps
+_LONGEST_HEADER = cmd.encode(cmd.Batch(0, 0, 0, []))[0]  # the first byte of the longest command that gets stamps
 _elements = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -73,22 +73,23 @@ class Stamper:
         self._wall_clock = wall_clock
         self._term = 0  # the term of the last stamp
         self._stamp = Stamp(0.0, 0.0, 0.0, 0)
-        self._last = 0.0  # when the last write was appended
-        self._second = 0.0  # when the second of that write began
+        self._last_write_at = 0.0
+        self._second_began = 0.0  # when the second of that write began
 
     def __call__(self, command: bytes, term: int) -> bytes:
         """Return the command to append to the log: with a stamp if it is the first write of a second or a term."""
         if not cmd.changes_state(command):
             return command
-        if command[0] > _PLAIN:  # its sender has added elements, which must not pass for a stamp
+        if command[0] > _LONGEST_HEADER:  # drop any elements that its sender has added: they could pass for a stamp
             command = cmd.encode(cmd.decode(command))
         now = self._wall_clock()
-        previous = self._last
-        self._last = now
-        is_same_second = previous <= now < self._second + 1
+        previous = self._last_write_at
+        self._last_write_at = now
+        is_same_second = previous <= now < self._second_began + 1
         if is_same_second and term == self._term:
             return command
-        # The file's level rises before the state's. A new cluster's rises only after its first write.
+        # Don't stamp while an older release may become the leader. The level alone doesn't tell, because a new
+        # cluster raises it only after its first write. Use the file's level, which rises before the state's.
         if self._store.file.format.level < LEVEL and self._store.member.pins.met_older:
             return command
         cluster_ms = self._cluster_ms()
@@ -101,6 +102,6 @@ class Stamper:
             if was_set_back:
                 unadjusted = max(previous, expected)
         self._term = term
-        self._second = floor(now)
+        self._second_began = floor(now)
         self._stamp = Stamp(now, previous, unadjusted, cluster_ms)
         return stamped(command, self._stamp)

@@ -46,7 +46,7 @@ class Stamped(NamedTuple):
 
 
 def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> list[SegmentFile]:
-    """Return the segments whose stamps `ends_at` needs for a time, in order (rule 5). They may overlap."""
+    """Return the segments whose stamps `ends_at` needs for a time, in order. They may overlap."""
     stamped: list[SegmentFile] = []
     for file in sorted(segments, key=lambda file: (file.first, -file.last)):
         is_covered = bool(stamped) and file.last <= stamped[-1].last
@@ -57,10 +57,10 @@ def segments_around(segments: list[SegmentFile], seconds: float, now: float) -> 
     first = max(reversed(range(len(earlier))), key=lambda at: earlier[at].time, default=0)
     # End after the last segment that may be from before the time, or that shows a wrong clock.
     last = first
-    latest = 0
+    latest_time = 0
     for at, file in enumerate(stamped):
-        latest = max(latest, file.time)
-        has_wrong_clock = file.time < latest - TOLERANCE or is_impossible(file.time, now)
+        latest_time = max(latest_time, file.time)
+        has_wrong_clock = file.time < latest_time - TOLERANCE or is_impossible(file.time, now)
         if file.time <= seconds + TOLERANCE or has_wrong_clock:
             last = at
     return stamped[first : last + 1 + LOOK_AHEAD]
@@ -74,11 +74,13 @@ def ends_at(log: Iterable[Stamped], seconds: float, now: float, last: int) -> li
     if seconds > now + TOLERANCE:  # the reader's own clock may be behind
         now = inf
     marks = list(_with_unadjusted(log))
-    possible = [at for at, mark in enumerate(marks) if not is_impossible(mark.stamp.time, now)]
-    cuts = _cuts(marks, _if_behind(marks, possible), seconds, now)
-    cuts |= _cuts(marks, _if_ahead(marks, possible), seconds, now)
-    as_stamped = next((at for at, mark in enumerate(marks) if mark.stamp.time > seconds), len(marks))
-    if cuts == {as_stamped}:
+    plausible = [at for at, mark in enumerate(marks) if not is_impossible(mark.stamp.time, now)]
+    # A cut is the position of the first stamp after the time. If a clock was set back, it was either behind afterwards
+    # or ahead before. The log can't tell which, so try both.
+    cuts = _cuts(marks, _if_behind(marks, plausible), seconds, now)
+    cuts |= _cuts(marks, _if_ahead(marks, plausible), seconds, now)
+    cut_by_stamps = next((at for at, mark in enumerate(marks) if mark.stamp.time > seconds), len(marks))
+    if cuts == {cut_by_stamps}:
         return []
     return sorted({_end_before(marks, cut, seconds, last) for cut in cuts})
 
@@ -91,30 +93,30 @@ def _with_unadjusted(log: Iterable[Stamped]) -> Iterator[Stamped]:
         yield mark
 
 
-def _if_behind(marks: list[Stamped], possible: list[int]) -> set[int]:
-    """Return the positions of the stamps to trust if each clock was right until it was set back (rule 2)."""
+def _if_behind(marks: list[Stamped], plausible: list[int]) -> set[int]:
+    """Return the positions of the stamps to trust if each clock was right until it was set back."""
     trusted = set()
     latest = -inf
-    for at in possible:
+    for at in plausible:
         latest = max(latest, marks[at].stamp.time)
         if marks[at].stamp.time > latest - SKEW:
             trusted.add(at)
     return trusted
 
 
-def _if_ahead(marks: list[Stamped], possible: list[int]) -> set[int]:
-    """Return the positions of the stamps to trust if each clock was right once it had been set back (rule 2)."""
+def _if_ahead(marks: list[Stamped], plausible: list[int]) -> set[int]:
+    """Return the positions of the stamps to trust if each clock was right once it had been set back."""
     trusted = set()
     earliest = inf
-    following: Stamped | None = None
-    for at in reversed(possible):
+    next_trusted: Stamped | None = None
+    for at in reversed(plausible):
         mark = marks[at]
         earliest = min(earliest, mark.stamp.time)
-        if following and following.term == mark.term and mark.stamp.time > following.time_of(mark) + TOLERANCE:
+        if next_trusted and next_trusted.term == mark.term and mark.stamp.time > next_trusted.time_of(mark) + TOLERANCE:
             continue  # the cluster's clock shows that this stamp is too late
         if mark.stamp.time < earliest + SKEW:
             trusted.add(at)
-            following = mark
+            next_trusted = mark
     return trusted
 
 
@@ -135,13 +137,13 @@ def _bounds(marks: list[Stamped], trusted: set[int], now: float) -> Iterator[tup
     A stamp that is not trusted is dated by the trusted ones before and after it, and by the cluster's clock. That is
     exact within a term. Between terms the cluster's clock may have stood still, so it gives only bounds.
     """
-    ahead = (marks[at] for at in sorted(trusted))
+    trusted_marks = (marks[at] for at in sorted(trusted))
     before: Stamped | None = None
-    after = next(ahead, None)
+    after = next(trusted_marks, None)
     for at, mark in enumerate(marks):
         if at in trusted:
             before = mark
-            after = next(ahead, None)
+            after = next(trusted_marks, None)
             yield mark.stamp.time, mark.stamp.time
             continue
         earliest = -inf if before is None else before.time_of(mark)

@@ -137,18 +137,18 @@ class Uploader:
         self._files = Files([], [])
         self._end = 0  # the last entry in the part
         self._is_restorable = False  # whether the state at `_end` can be restored
-        self._small: list[tuple[SegmentFile, int]] = []  # the segments to merge, with the sizes of their commands
+        self._small_segments: list[tuple[SegmentFile, int]] = []  # yet to be merged, with their commands' sizes
         self._log_bytes = 0  # as far as this member has uploaded them since the last snapshot
         self._snapshot_not_before = -inf  # delays a snapshot that is due, but not needed for a restore
-        self._rests_until = -inf  # delays any snapshot, after the upload of one has failed
-        self._later: list[Part] = []  # other clusters' parts that are not older than this one's
+        self._snapshot_retry_at = -inf  # delays any snapshot, after the upload of one has failed
+        self._newer_parts: list[Part] = []  # other clusters' parts that are not older than this one's
         self._present_request: _RequestTime | None = None
         self._is_stopped = False
         self._sizes: dict[str, int] = {}  # of the part's files, at the last listing
         self._intact_sizes: dict[str, int] = {}  # of the files that this uploader has written or read
-        self._written: set[str] = set()
+        self._written_names: set[str] = set()
         self._damaged: set[str] = set()
-        self._begun: Part | None = None  # the last part that this uploader has begun
+        self._begun_part: Part | None = None  # the last part that this uploader has begun
         self.reached = 0
         """The index up to which the archive is known to be restorable."""
         self.doubts = 0
@@ -194,81 +194,83 @@ class Uploader:
         finally:
             self._present_request = None
 
-    def _every(self, seconds: float) -> float:
+    def _capped_interval(self, seconds: float) -> float:
         return min(seconds, self._options.archive_retain / 4)
 
     # -- finding the part ---------------------------------------------------------------------------------------------
 
-    def _survey(self) -> None:
+    def _list_part(self) -> None:
         """List this cluster's part. Reset `reached` to 0 unless all that was uploaded can still be restored."""
         self.forget()
-        before = self._end
+        old_end = self._end
         is_confirmed = False
         try:
-            part, self._sizes, is_first = self._find_part()
+            part, self._sizes, is_archive_empty = self._find_part()
             self._find_damage(part)
             self._files = listing(self._sizes.keys() - self._damaged)
             self._end = self._files.end
-            base = self._files.snapshots[-1].index if self._files.snapshots else 0
-            has_gap = any(last > base for _, last in _gaps(self._files))
-            needs_damaged_file = listing(self._damaged).end > base
+            snapshot_index = self._files.snapshots[-1].index if self._files.snapshots else 0
+            has_gap = any(last > snapshot_index for _, last in _gaps(self._files))
+            needs_damaged_file = listing(self._damaged).end > snapshot_index
             self._is_restorable = not has_gap and not needs_damaged_file
             if self._is_restorable and not self._end:  # the part is empty
-                self._is_restorable = is_first and self._origin.replays_from_start()
-            self._small = [each for each in self._small if each[0].last <= self._end]
-            logged = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
-            self._log_bytes = max(self._log_bytes, logged)
+                self._is_restorable = is_archive_empty and self._origin.replays_from_start()
+            self._small_segments = [(file, size) for file, size in self._small_segments if file.last <= self._end]
+            logged_bytes = sum(self._sizes[file.name] for file in _since_snapshot(self._files))
+            self._log_bytes = max(self._log_bytes, logged_bytes)
             self._part = part
-            is_confirmed = self._is_restorable and self._end >= max(before, 1)
+            is_confirmed = self._is_restorable and self._end >= max(old_end, 1)
         finally:
             if not is_confirmed:
                 self.reached = 0
                 self.doubts += 1
-        if before and not is_confirmed:
+        if old_end and not is_confirmed:
             logger.warning("%s has lost files, and can't be restored in full until they are uploaded again", self)
 
     def _find_part(self) -> tuple[ArchivePlace, dict[str, int], bool]:
-        """Return this cluster's part, the sizes of its files, and whether the archive is empty (rules 1 to 3)."""
+        """Return this cluster's part, the sizes of its files, and whether the archive is empty. If the cluster has no
+        part that its log continues, it begins a new one. Raises `StorageError` if the archive is another cluster's."""
         with self._request():
             parts = parts_of(self._archive)
         facts = self._origin.facts()
         identity = facts.identity[:ID_LENGTH]
         cluster_id = facts.cluster_id[:ID_LENGTH]
         own_parts = [part for part in parts if part.identity == identity and part.cluster_id == cluster_id]
-        own = own_parts[-1] if own_parts else None
-        if own is None and parts and not any(self._descends_from(*each) for each in parts.items()):
+        own_part = own_parts[-1] if own_parts else None
+        if own_part is None and parts and not any(self._descends_from(*each) for each in parts.items()):
             raise StorageError(
                 f"it has the data of another cluster, and is left as it is. {self._origin.restore_advice}"
             )
-        if own is None or not self._continues(parts[own].files):
+        if own_part is None or not self._continues(parts[own_part].files):
             highest_number = max((part.number for part in parts), default=0)
-            own = Part(highest_number + 1, identity, cluster_id)
-            if parts and own != self._begun:
+            own_part = Part(highest_number + 1, identity, cluster_id)
+            if parts and own_part != self._begun_part:
                 self._warn_of_hidden_writes(*max(parts.items()))
-            self._begun = own
-        later = [part for part in parts if part != own and part.number >= own.number]
-        if later and later != self._later:
+            self._begun_part = own_part
+        newer_parts = [part for part in parts if part != own_part and part.number >= own_part.number]
+        if newer_parts and newer_parts != self._newer_parts:
             logger.error(
-                "%s: another cluster has begun the part %s, so readers no longer get this cluster's part %s. If that "
-                "is only a trial copy, stop it and delete its part", self, later[-1].name, own.name,
+                "%s: another cluster has begun uploading to the folder %s, so a restore now gets its data, and not "
+                "this cluster's in %s. If the other cluster is only a test, stop it and delete its folder",
+                self, newer_parts[-1].name, own_part.name,
             )  # fmt: skip
-        self._later = later
-        sizes = parts[own].sizes if own in parts else {}
-        return self._archive.sub(own.name), sizes, not parts
+        self._newer_parts = newer_parts
+        sizes = parts[own_part].sizes if own_part in parts else {}
+        return self._archive.sub(own_part.name), sizes, not parts
 
     def _warn_of_hidden_writes(self, part: Part, content: PartContent) -> None:
         """Log if the part that readers have got so far has writes that this cluster lacks."""
         if content.files.end > self._origin.recovered_up_to() or not self._continues(content.files):
             logger.warning(
                 "the archive %s has writes up to %s that this cluster lacks, because it was restored, recovered or put "
-                "back from an older state. The cluster begins a new part. To get those writes back, revert or restore "
+                "back from an older state. It now uploads to a new folder. To get those writes back, revert or restore "
                 "from %s", self, local_time(content.files.written), self._archive.sub(part.name),
             )  # fmt: skip
 
     def _find_damage(self, part: ArchivePlace) -> None:
-        """Add the files with a wrong size to `_damaged` (rule 7), and forget those that are gone."""
+        """Add the files with a wrong size to `_damaged`, and forget those that are gone."""
         self._intact_sizes = {name: size for name, size in self._intact_sizes.items() if name in self._sizes}
-        self._written &= self._sizes.keys()
+        self._written_names &= self._sizes.keys()
         # Another member may have replaced a damaged file, so each one is looked at again.
         suspects = self._damaged
         self._damaged = set()
@@ -295,7 +297,7 @@ class Uploader:
             self._damaged.add(file.name)
 
     def _check_inherited_files(self, part: ArchivePlace) -> bool:
-        """Read some of the files that other processes have written, and return whether those look intact (rule 7)."""
+        """Read some of the files that other processes have written, and return whether those look intact."""
         unread = [file for file in _since_snapshot(self._files) if file.name not in self._intact_sizes]
         if len(unread) > CHECK_AT_ONCE:
             half = CHECK_AT_ONCE // 2  # a program that only runs briefly must not pick the same ones every time
@@ -337,19 +339,19 @@ class Uploader:
     def upload(self, until: int) -> None:
         """Upload the log up to this index. If that would not be enough to restore from, upload a snapshot."""
         if self._part is None:
-            self._survey()
-        before = self._end
+            self._list_part()
+        old_end = self._end
         if not (self._is_restorable and self._append(until)):
             self._upload_snapshot()
         self.reached = max(self.reached, until)
-        if self._end > before:
+        if self._end > old_end:
             self._merge_small_segments()
             self._renew_snapshot()
-        self.needs_log_after = self._small[0][0].first - 1 if self._small else self._end
+        self.needs_log_after = self._small_segments[0][0].first - 1 if self._small_segments else self._end
 
     def fill(self) -> None:
         """Upload the entries that the part lacks before its end, as far as this node has them."""
-        self._survey()
+        self._list_part()
         self._fill_gaps()
 
     def _fill_gaps(self) -> None:
@@ -370,13 +372,13 @@ class Uploader:
             file = self._write_segment(entries)
             size = sum(len(entry.command) for entry in entries)
             # Only consecutive small segments can be merged later.
-            follows_small = bool(self._small) and self._small[-1][0].last == self._end
+            follows_small = bool(self._small_segments) and self._small_segments[-1][0].last == self._end
             if size >= SEGMENT_BYTES / 2:
-                self._small = []
+                self._small_segments = []
             elif follows_small:
-                self._small.append((file, size))
+                self._small_segments.append((file, size))
             else:
-                self._small = [(file, size)]
+                self._small_segments = [(file, size)]
             self._end = file.last
             self._log_bytes += size
         return True
@@ -405,7 +407,7 @@ class Uploader:
             self._part.write(name, content)
         self._sizes[name] = size
         self._intact_sizes[name] = size
-        self._written.add(name)
+        self._written_names.add(name)
         self._damaged.discard(name)
         added = listing([name])
         self._files.snapshots.extend(added.snapshots)
@@ -413,31 +415,31 @@ class Uploader:
         return added
 
     def _merge_small_segments(self) -> None:
-        """Upload this uploader's small segments again as one file, once there are enough (rule 5)."""
-        if len(self._small) >= MERGE_AFTER or sum(size for _, size in self._small) >= SEGMENT_BYTES:
-            if entries := self._read(self._small[0][0].first - 1, self._small[-1][0].last, inf):
+        """Upload this uploader's small segments again as one file, once there are enough."""
+        if len(self._small_segments) >= MERGE_AFTER or sum(size for _, size in self._small_segments) >= SEGMENT_BYTES:
+            if entries := self._read(self._small_segments[0][0].first - 1, self._small_segments[-1][0].last, inf):
                 self._write_segment(entries)
-            self._small = []
+            self._small_segments = []
 
     def _merge_inherited_segments(self, part: ArchivePlace) -> None:
-        """Merge the small segments that earlier processes have left, because each ran only briefly (rule 5)."""
-        run: list[SegmentFile] = []  # consecutive ones, newest first
+        """Merge the small segments that earlier processes have left, because each ran only briefly."""
+        small_files: list[SegmentFile] = []  # consecutive ones, newest first
         for file in reversed(_since_snapshot(self._files)):
-            is_small = file.name not in self._written and self._sizes[file.name] < SMALL_FILE_BYTES
-            run = [*run, file] if is_small else []
-            if len(run) == MERGE_AFTER:
+            is_small = file.name not in self._written_names and self._sizes[file.name] < SMALL_FILE_BYTES
+            small_files = [*small_files, file] if is_small else []
+            if len(small_files) == MERGE_AFTER:
                 break
-        if len(run) < MERGE_AFTER:
+        if len(small_files) < MERGE_AFTER:
             return
         entries: list[Entry] = []
-        for file in run:
-            found = self._read(file.first - 1, file.last, inf)
-            if len(found) <= file.last - file.first:  # this node no longer has all of them
+        for file in small_files:
+            file_entries = self._read(file.first - 1, file.last, inf)
+            if len(file_entries) <= file.last - file.first:  # this node no longer has all of them
                 with self._request(SMALL_FILE_BYTES):
-                    found = read_segment(part, file)
+                    file_entries = read_segment(part, file)
             if entries:
-                found = found[: entries[0].index - file.first]  # segments may overlap
-            entries = found + entries
+                file_entries = file_entries[: entries[0].index - file.first]  # segments may overlap
+            entries = file_entries + entries
             if sum(len(entry.command) for entry in entries) >= SEGMENT_BYTES:
                 break
         self._write_segment(entries)
@@ -445,32 +447,32 @@ class Uploader:
     def _upload_snapshot(self) -> None:
         """Make a snapshot and upload it. After a failed upload, wait `REST` times as long as making it took."""
         began = clock()
-        if began < self._rests_until:
+        if began < self._snapshot_retry_at:
             raise ReplidictError("the last snapshot could not be uploaded, and another one will be made soon")
-        with self._origin.snapshot() as made:
-            self._rests_until = clock() + REST * (clock() - began)
-            name = snapshot_name(made.index, made.revision, self._now())
+        with self._origin.snapshot() as snapshot:
+            self._snapshot_retry_at = clock() + REST * (clock() - began)
+            name = snapshot_name(snapshot.index, snapshot.revision, self._now())
             if self._is_restorable:
-                self._append(made.index)
-            self._write(name, made.index, made.path, made.size)
-        self._end = made.index
+                self._append(snapshot.index)
+            self._write(name, snapshot.index, snapshot.path, snapshot.size)
+        self._end = snapshot.index
         self._is_restorable = True
         self._log_bytes = 0
-        self._rests_until = -inf
+        self._snapshot_retry_at = -inf
         self._note_gap()
 
     def _renew_snapshot(self) -> None:
-        """Upload a snapshot if the log is long or old (rule 4). The log is enough to restore from, so a node that can't
-        make one goes on."""
+        """Upload a snapshot if the log since the last one is long or old. If the node can't make one, only warn,
+        because the log is enough to restore from."""
         snapshots, segments = self._files
-        index = snapshots[-1].index if snapshots else 0
+        snapshot_index = snapshots[-1].index if snapshots else 0
         since = snapshots[-1].time if snapshots else next((file.time for file in segments if file.time), self._now())
-        length = max(self._log_bytes, (self._end - index) * ENTRY_BYTES)
-        # Names have whole seconds, and one may be from a clock that was ahead.
-        is_old = abs(self._now() - since) >= 1 + self._every(SNAPSHOT_EVERY)
-        is_due = is_old or (length >= LONG_LOG_BYTES and length >= self._origin.snapshot_bytes())
-        if is_due and index < self._end and clock() >= self._snapshot_not_before:
-            self._snapshot_not_before = clock() + self._every(SNAPSHOT_RETRY)
+        log_bytes = max(self._log_bytes, (self._end - snapshot_index) * ENTRY_BYTES)
+        # File times are whole seconds, hence the 1, and may come from a clock that was ahead, hence `abs`.
+        is_old = abs(self._now() - since) >= 1 + self._capped_interval(SNAPSHOT_EVERY)
+        is_due = is_old or (log_bytes >= LONG_LOG_BYTES and log_bytes >= self._origin.snapshot_bytes())
+        if is_due and snapshot_index < self._end and clock() >= self._snapshot_not_before:
+            self._snapshot_not_before = clock() + self._capped_interval(SNAPSHOT_RETRY)
             try:
                 self._upload_snapshot()
                 self._snapshot_not_before = -inf
@@ -483,15 +485,15 @@ class Uploader:
     def tidy(self) -> None:
         """Replace what the part has lost, and delete what it no longer needs. After half an
         `archive_interval`, leave the rest for the next call, so that uploads don't have to wait."""
-        self.tidy_at = clock() + max(self._every(TIDY_EVERY), 1.0)
-        doubts = self.doubts
-        self._survey()
+        self.tidy_at = clock() + max(self._capped_interval(TIDY_EVERY), 1.0)
+        old_doubts = self.doubts
+        self._list_part()
         part = self._part
         assert part is not None
         try:
             if not self._check_inherited_files(part):
-                self._survey()
-            if self.doubts != doubts:
+                self._list_part()
+            if self.doubts != old_doubts:  # the listing has shown that something is missing
                 self.upload(self._origin.facts().applied)
             self._fill_gaps()
             for name in sorted(self._damaged):
@@ -505,10 +507,11 @@ class Uploader:
     def _prune(self, part: ArchivePlace) -> None:
         """Delete unfinished, expired and merged files. If that takes too long, make the next `tidy` due at once."""
         base = self._oldest_needed(part)
-        self._small = [each for each in self._small if each[0].last > base]  # or merging would bring them back
+        # Forget the expired small segments, or merging would upload them again.
+        self._small_segments = [(file, size) for file, size in self._small_segments if file.last > base]
         needless = [name for name in self._sizes if name.endswith(UNFINISHED)]
         needless += _expired(self._files, base)
-        needless += _merged(self._files, self._now() - self._every(READERS_GRACE))
+        needless += _merged(self._files, self._now() - self._capped_interval(READERS_GRACE))
         deadline = clock() + max(self._options.archive_interval / 2, 1.0)
         for name in dict.fromkeys(needless):
             with self._request():
@@ -521,15 +524,17 @@ class Uploader:
         """Return the index of the newest snapshot that is older than `archive_retain`, or 0. This node's clock may be
         wrong, so the file times of the storage must confirm that age."""
         retain = self._options.archive_retain
-        old = [file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)]
-        if not old:
+        old_snapshots = [
+            file for file in older_than(self._files, retain, self._now()) if _expired(self._files, file.index)
+        ]
+        if not old_snapshots:
             return 0
         with self._request():
-            latest = part.written_at(_names_at(self._files, self._files.end)[-1])
-        for file in reversed(old):
+            last_upload_at = part.written_at(_names_at(self._files, self._files.end)[-1])
+        for file in reversed(old_snapshots):
             with self._request():
-                written = part.written_at(file.name)
-            if latest is None or written is None or written <= latest - retain:
+                uploaded_at = part.written_at(file.name)
+            if last_upload_at is None or uploaded_at is None or uploaded_at <= last_upload_at - retain:
                 return file.index
         return 0
 
@@ -558,6 +563,7 @@ def _gaps(files: Files) -> list[tuple[int, int]]:
     if any(file.first == 1 for file in files.segments):
         reached = 0
     end = files.end
+    # The final, empty range reveals a gap between the last segment and a later snapshot.
     for first, last in [*sorted((file.first, file.last) for file in files.segments), (end + 1, end)]:
         if first > reached + 1:
             gaps.append((reached, first - 1))
@@ -574,12 +580,12 @@ def _expired(files: Files, base: int) -> list[str]:
 
 
 def _merged(files: Files, before: float) -> list[str]:
-    """Return the segments whose entries are all in another one, which ends before the time `before` (rule 5)."""
-    found = []
+    """Return the segments whose entries are all in another one, which ends before the time `before`."""
+    names = []
     reached = 0
     for file in sorted(files.segments, key=lambda file: (file.first, -file.last, file.name)):
         if file.last <= reached:
-            found.append(file.name)
+            names.append(file.name)
         elif file.time <= before:
             reached = file.last
-    return found
+    return names

@@ -164,13 +164,15 @@ class _FileSystem:
         self.protocol = match[1]
         self.shown = shown(url)
         _import_driver(self.protocol, self.shown)
-        given = _query(match[4])
-        self._options = {name: _parse_option(name, text) for name, text in given.items()}
+        query = _query(match[4])
+        self._options = {name: _parse_option(name, text) for name, text in query.items()}
         user, _, password = (match[2] or "").partition(":")
         # Drivers may quote credentials in their errors, so collect the texts that `opened` must mask.
-        hidden = [text for name, text in given.items() if _is_secret(name, text)]
-        hidden.append(password if self.protocol in SFTP else password or user)
-        self._hidden = sorted({form for text in hidden if len(text) > 3 for form in (text, unquote(text))}, key=len)
+        secret_texts = [text for name, text in query.items() if _is_secret(name, text)]
+        secret_texts.append(password if self.protocol in SFTP else password or user)
+        self._secret_texts = sorted(
+            {form for text in secret_texts if len(text) > 3 for form in (text, unquote(text))}, key=len
+        )
         self._url = url[: match.end(3)]
         if user and self.protocol in S3:  # unlike other drivers, s3fs doesn't look for them
             self._url = self.shown
@@ -181,25 +183,28 @@ class _FileSystem:
         for text in self._mistakes(match):
             _warn(f"{self.shown}: {text}")
         self._opened: tuple[Any, str] | None = None
-        self._opened_at: float | None = None
+        self._connected_at: float | None = None
         self._credentials: object = None  # `_aws_settings` at that time
 
     def _mistakes(self, match: re.Match[str]) -> Iterator[str]:
         """Describe likely mistakes in the URL. They are not corrected, because an existing program would then lose
         its archive."""
-        if re.search("[&#]", match[3]):
-            if self._url == self.shown or (self.protocol in SFTP and "#" in match[3]):
+        path = match[3]
+        if re.search("[&#]", path):
+            if self._url == self.shown or (self.protocol in SFTP and "#" in path):
                 yield "the path is cut off at # or &: choose one without them, and put ? before the first option"
-            elif re.search(r"&\w+=", match[3]):
+            elif re.search(r"&\w+=", path):
                 yield "what follows & is read as a part of the path: put ? before the first option"
         names = [pair.partition("=")[0] for pair in (match[4] or "").split("&") if pair]
-        known = _options_of(self.protocol)
+        driver_options = _options_of(self.protocol)
         for name, count in Counter(names).items():
             if count > 1:
                 yield f"{name}= is repeated, and only the last one counts: remove the others"
             elif self._options[name] != _parse_option(name, _query(match[4])[name]):
                 yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
-            elif name not in known and (similar := get_close_matches(name.lower(), known, 1, cutoff=0.8)):
+            elif name not in driver_options and (
+                similar := get_close_matches(name.lower(), driver_options, 1, cutoff=0.8)
+            ):
                 yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:
@@ -221,16 +226,16 @@ class _FileSystem:
         if OBJECT_STORES.get(self.protocol) in ("s3fs", "adlfs"):
             options.setdefault("max_concurrency", 1)  # each concurrent request has a buffer
         if self.protocol in OBJECT_STORES:
-            if self._opened_at is not None:
+            if self._connected_at is not None:
                 gc.collect()  # the last driver has reference cycles, and a large process rarely collects those
-            self._opened_at = clock()
+            self._connected_at = clock()
             self._credentials = _aws_settings()
         files, root = fsspec.url_to_fs(self._url, **options)
         return files, root.rstrip("/")
 
     def _is_worth_replacing(self) -> bool:
         """Whether to replace a failed driver. That of an object store is costly, and reconnects by itself."""
-        if self._opened_at is None or clock() >= self._opened_at + REPLACE_AFTER:
+        if self._connected_at is None or clock() >= self._connected_at + REPLACE_AFTER:
             return True
         return self._credentials != _aws_settings()
 
@@ -257,13 +262,13 @@ class _FileSystem:
                 asyncio.run_coroutine_threadsafe(files.s3.close(), files.loop).result()
             return
         except Exception as error:  # noqa: BLE001 -- each driver has exceptions of its own
-            kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+            error_type = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
             text = describe_error(error)
-        if kind is OSError and self._is_worth_replacing():
+        if error_type is OSError and self._is_worth_replacing():
             self._disconnect()
-        for hidden in reversed(self._hidden):
-            text = text.replace(hidden, "***")
-        raise kind(text) from None
+        for secret in reversed(self._secret_texts):
+            text = text.replace(secret, "***")
+        raise error_type(text) from None
 
 
 def _aws_settings() -> object:
@@ -312,13 +317,13 @@ class RemoteFolder(ArchivePlace):
         """Return the names in this folder, with sizes, or None for folders. fsspec's `find` would ignore errors."""
         with self._system.opened() as (files, root):
             try:
-                found = files.ls(root + self._folder, detail=True)
+                listed = files.ls(root + self._folder, detail=True)
             except FileNotFoundError:
                 if not self._folder and self._system.protocol in OBJECT_STORES:
                     with suppress(PermissionError):  # the credentials may be limited to the archive
                         files.ls(root.partition("/")[0])  # a bucket that is missing is not an empty archive
                 return []
-        paths = {each["name"].rstrip("/"): None if each["type"] == "directory" else each["size"] for each in found}
+        paths = {entry["name"].rstrip("/"): None if entry["type"] == "directory" else entry["size"] for entry in listed}
         paths.pop(root + self._folder, None)  # some tools store an object for each folder
         return [(path.rpartition("/")[2], size) for path, size in paths.items()]
 
@@ -328,13 +333,13 @@ class RemoteFolder(ArchivePlace):
 
     @override
     def sizes(self) -> dict[str, int]:
-        found: dict[str, int] = {}
+        sizes: dict[str, int] = {}
         for name, size in self._list():
             if size is None:
-                found |= {f"{name}/{inner}": each for inner, each in self.sub(name).sizes().items()}
+                sizes |= {f"{name}/{inner}": inner_size for inner, inner_size in self.sub(name).sizes().items()}
             else:
-                found[name] = size
-        return found
+                sizes[name] = size
+        return sizes
 
     @override
     def read(self, name: str, limit: int | None = None) -> bytes:
@@ -361,18 +366,18 @@ class RemoteFolder(ArchivePlace):
     def write(self, name: str, content: bytes | Path) -> None:
         with self._system.opened() as (files, root):
             target = f"{root}{self._folder}/{name}"
-            written = target
+            upload_path = target
             if self._system.protocol not in OBJECT_STORES:  # readers must not see an incomplete file
                 files.makedirs(target.rpartition("/")[0], exist_ok=True)
-                written = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
+                upload_path = f"{target}.{secrets.token_hex(4)}{UNFINISHED}"
             if isinstance(content, bytes):
-                files.pipe_file(written, content)
+                files.pipe_file(upload_path, content)
             elif OBJECT_STORES.get(self._system.protocol) in ("s3fs", "gcsfs"):
-                files.put_file(str(content), written, chunksize=CHUNK_BYTES)
+                files.put_file(str(content), upload_path, chunksize=CHUNK_BYTES)
             else:
-                files.put_file(str(content), written)
-            if written != target:
-                files.mv(written, target)
+                files.put_file(str(content), upload_path)
+            if upload_path != target:
+                files.mv(upload_path, target)
 
     @override
     def remove(self, name: str) -> None:

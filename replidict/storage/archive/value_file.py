@@ -24,18 +24,18 @@ class ValueFile:
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
         self._end = 0
-        self._most = 0
-        self._in_memory = 0
-        self._works = hasattr(os, "pread")
+        self._max_bytes = 0
+        self._bytes_in_memory = 0
+        self._is_usable = hasattr(os, "pread")
 
     def make_item(self, key: StoredKey, value: bytes, revision: int, position: int) -> Item:
         """Return an item, whose value may be in the file. If the file can't be written, values stay in memory."""
-        if len(value) >= SMALLEST and self._in_memory >= MEMORY_BYTES and self._works:
+        if len(value) >= SMALLEST and self._bytes_in_memory >= MEMORY_BYTES and self._is_usable:
             offset = self._end
-            self._works = self._append(value)
-            if self._works:
+            self._is_usable = self._append(value)
+            if self._is_usable:
                 return cast(Item, _ItemInFile(key, revision, position, self, offset, len(value)))
-        self._in_memory += len(value)
+        self._bytes_in_memory += len(value)
         return Item(key, value, revision, position)
 
     def _append(self, value: bytes) -> bool:
@@ -43,9 +43,9 @@ class ValueFile:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 -- the finalizer closes it
                 weakref.finalize(self, self._file.close)
-                self._most = shutil.disk_usage(tempfile.gettempdir()).free // 2  # a node may need the same disk
+                self._max_bytes = shutil.disk_usage(tempfile.gettempdir()).free // 2  # a node may need the same disk
             self._end += len(value)
-            return self._end <= self._most and self._file.write(value) == len(value)
+            return self._end <= self._max_bytes and self._file.write(value) == len(value)
         except OSError:
             return False
 

@@ -202,12 +202,12 @@ def _position_in(name: str) -> int:
 
 
 def records(db: sqlite3.Connection, database: str = "main", after: int = 0) -> Generator[tuple[int, bytes]]:
-    """Yield the number and the content of each record after the number `after`, in order. Raises `Damage` (rule 4)."""
+    """Yield the number and the content of each record after the number `after`, in order. Raises `Damage`."""
     first, end = schema.read_metadata(schema.metadata_rows(db, database)).get("journal", (0, 0))
     expected = max(first, after + 1)
     if db.execute(f"SELECT 1 FROM {database}.sqlite_schema WHERE name = 'journal'").fetchall():
-        found = db.execute(f"SELECT number, data, crc FROM {database}.journal WHERE number > ? ORDER BY 1", (after,))
-        with closing(checked(found, schema.numbered_row_crc, "journal record {}")) as rows:
+        cursor = db.execute(f"SELECT number, data, crc FROM {database}.journal WHERE number > ? ORDER BY 1", (after,))
+        with closing(checked(cursor, schema.numbered_row_crc, "journal record {}")) as rows:
             for number, data in rows:
                 if not expected <= number < end:
                     raise Damage(f"journal record {number} should not exist")
@@ -235,13 +235,13 @@ def merged_queries(db: sqlite3.Connection, database: str, queries: dict[str, str
     db.execute("CREATE TEMP TABLE new_value(position INTEGER PRIMARY KEY, value, revision, crc)")
     db.execute("CREATE TEMP TABLE new_deadline(name TEXT PRIMARY KEY, data, crc) WITHOUT ROWID")
     record = None
-    with closing(records(db, database)) as found:
-        for _, data in found:
+    with closing(records(db, database)) as journal_records:
+        for _, data in journal_records:
             record = _decode(data)
             revoked = [(f"{DEADLINE_ROW}{at}", None, None) for at, row in record.deadlines.items() if row is None]
             put(db, "REPLACE INTO new_value VALUES", "", record.value_rows(record.values))
             put(db, "REPLACE INTO new_deadline VALUES", "", [*record.deadline_rows(record.deadlines), *revoked])
-    if record is None:
+    if record is None:  # the journal is empty
         return queries
     return queries | {
         "state": (
@@ -324,7 +324,7 @@ class RowJournal:
         return self.end - len(self._sizes)
 
     def _is_below(self, times_due: int) -> bool:
-        """Whether the dict should have a journal, and that is smaller than so many times the size for a merge."""
+        """Whether the journal may be used now, and is smaller than `times_due` times the size at which it is merged."""
         return (
             self.keys >= LARGE_KEYS
             and self._file.format.level >= JOURNAL_LEVEL
@@ -355,20 +355,28 @@ class RowJournal:
             return
         self._has_seen_step = True
         record = Overwrites()
-        deadlines = {at: name for name in paced(system_rows) if (at := _position_in(name))}
+        deadline_names = {position: name for name in paced(system_rows) if (position := _position_in(name))}
         if self.takes_rows:
-            (last,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
-            for at in _if_scattered([at for at in paced(rows) if at <= last and at not in large]):
-                row = rows[at]
+            (last_position,) = self._db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
+            for position in _if_scattered(
+                [position for position in paced(rows) if position <= last_position and position not in large]
+            ):
+                row = rows[position]
                 if (value := row.value) is not None and len(value) <= VALUE_BYTES:
-                    record.values[at] = NewValue(value, row.revision, state_crc(at, row.key, value, row.revision))
-                    del rows[at]
-            for at in _if_scattered([at for at in paced(deadlines) if at <= last]):
-                record.deadlines[at] = system_rows.pop(deadlines.pop(at))
-            # A key that had no deadline needs a row (rule 1). For the others, this changes no page.
+                    record.values[position] = NewValue(
+                        value, row.revision, state_crc(position, row.key, value, row.revision)
+                    )
+                    del rows[position]
+            for position in _if_scattered(
+                [position for position in paced(deadline_names) if position <= last_position]
+            ):
+                record.deadlines[position] = system_rows.pop(deadline_names.pop(position))
+            # The journal only overwrites, so add a row for each key that had no deadline. Existing rows stay untouched.
             put(self._db, *_ADD_DEADLINES, record.deadline_rows(paced(record.deadlines)))
         # The remaining deadlines go to their rows, so cancel their older versions in the journal.
-        record.deadlines |= {at: None for at in paced(deadlines) if self.overwrites.deadline_at(at)}
+        record.deadlines |= {
+            position: None for position in paced(deadline_names) if self.overwrites.deadline_at(position)
+        }
         if record:
             self._append(record)
 
@@ -413,14 +421,14 @@ class RowJournal:
     def _next_batch(self, positions: MutableSequence[int], most_rows: int) -> tuple[list[int], int]:
         """Remove the positions for one step from the list. Returns them, and roughly how many pages they are on. Rows
         that are long or far apart change more pages, so the step takes fewer of them."""
-        rows_a_page = max(PAGE_ROWS * ROW_BYTES // max(self._bytes // self.rows, ROW_BYTES), 1)
+        rows_per_page = max(PAGE_ROWS * ROW_BYTES // max(self._bytes // self.rows, ROW_BYTES), 1)
         batch: list[int] = []
         pages: set[int] = set()
         most_pages = most_rows / (PAGE_ROWS * DUE_SHARE)
         while positions and len(batch) < most_rows and len(pages) < most_pages:
-            at = positions.pop()
-            batch.append(at)
-            pages.add(at // rows_a_page)
+            position = positions.pop()
+            batch.append(position)
+            pages.add(position // rows_per_page)
         return batch, len(pages)
 
     def _delete_merged(self, merge: _Merge, most_rows: int) -> None:

@@ -123,24 +123,24 @@ class LargeValues:
     def _cut(self, row: LogRow) -> LogRow:
         """Move the large values of a log row's command to `large_value`, and return the row without them."""
         index, _, command, *_ = row
-        found = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
-        if not found:
+        spans = list(_large(index, command)) if self._format.keeps and index <= LAST_ENTRY else []
+        if not spans:
             return row
         self._format.add_large()
-        whole = memoryview(command)
-        left = list[memoryview]()
-        written = list[tuple[int, int, memoryview]]()
+        view = memoryview(command)
+        remaining_parts = list[memoryview]()
+        value_rows = list[tuple[int, int, memoryview]]()
         end = 0
-        first = ids(index)[0]
-        at = 0
-        for number, (start, length) in enumerate(found[: 1 << ENTRY_BITS]):
-            left.append(whole[end:start])
-            at += start - end
+        first_id = ids(index)[0]
+        offset_in_rest = 0
+        for number, (start, length) in enumerate(spans[: 1 << ENTRY_BITS]):
+            remaining_parts.append(view[end:start])
+            offset_in_rest += start - end
             end = start + length
-            written.append((first + number, at, whole[start:end]))
-            self._wait(_Value(first + number, command, start, length))
-        put(self._db, *_PUT_VALUE, written)
-        return (index, row[1], b"".join((*left, whole[end:])), *row[3:])
+            value_rows.append((first_id + number, offset_in_rest, view[start:end]))
+            self._wait(_Value(first_id + number, command, start, length))
+        put(self._db, *_PUT_VALUE, value_rows)
+        return (index, row[1], b"".join((*remaining_parts, view[end:])), *row[3:])
 
     def delete_from(self, index: int) -> None:
         """Delete the large values of the log entries from `index` on, because these entries were truncated."""
@@ -173,32 +173,32 @@ class LargeValues:
         the positions of all state rows to be written or deleted, and `rows` contains the rows to be written. Returns
         `rows`, with the values that are already in `large_value` left empty."""
         if self.referring:
-            gone = self.referring.keys() if changes.cleared else self.referring.keys() & changed
-            self._release([(position, self.referring.pop(position)) for position in list(gone)])
-        found: dict[int, list[_Value]] = {}
+            replaced_positions = self.referring.keys() if changes.cleared else self.referring.keys() & changed
+            self._release([(position, self.referring.pop(position)) for position in list(replaced_positions)])
+        values_by_length: dict[int, list[_Value]] = {}
         while self.waiting and self.waiting[0].id >> ENTRY_BITS <= changes.index:
             value = self.waiting.popleft()
             self.waiting_bytes -= value.length
-            found.setdefault(value.length, []).append(value)
-        return self._refer(rows, found) if found else rows
+            values_by_length.setdefault(value.length, []).append(value)
+        return self._refer(rows, values_by_length) if values_by_length else rows
 
     def _release(self, rows: list[tuple[int, int]]) -> None:
         still_in_log = ids(self._log.start.index + 1)[0]
         put(self._db, *_DELETE_STATE, [(position,) for position, _ in rows])
         self.released += [each for _, each in rows if each < still_in_log]
 
-    def _refer(self, rows: list[StateRow], found: dict[int, list[_Value]]) -> list[StateRow]:
-        """Replace each value in `rows` that is already stored with a reference. `found` has those values by length."""
-        referring: list[tuple[int, int]] = []
+    def _refer(self, rows: list[StateRow], values_by_length: dict[int, list[_Value]]) -> list[StateRow]:
+        """Replace each value in `rows` that is already stored in `large_value` with a reference."""
+        references: list[tuple[int, int]] = []
         for number, (position, key, value, revision, crc) in enumerate(rows):
-            for each in found.get(len(value), ()):
-                if each.command.startswith(value, each.start):
-                    found[len(value)].remove(each)
-                    referring.append((position, each.id))
+            for stored in values_by_length.get(len(value), ()):
+                if stored.command.startswith(value, stored.start):
+                    values_by_length[len(value)].remove(stored)
+                    references.append((position, stored.id))
                     rows[number] = (position, key, bytearray(), revision, crc)
                     break
-        put(self._db, *_PUT_STATE, referring)
-        self.referring.update(referring)
+        put(self._db, *_PUT_STATE, references)
+        self.referring.update(references)
         return rows
 
 
@@ -211,10 +211,10 @@ def _large(index: int, command: bytes) -> Iterator[tuple[int, int]]:
         length = len(value)
         if length > LARGE_BYTES:
             # Search for the value after its MessagePack header, `bin 16` or `bin 32`.
-            head = b"\xc5" + length.to_bytes(2) if length < 1 << 16 else b"\xc6" + length.to_bytes(4)
-            start = command.index(head, end) + len(head)
+            header = b"\xc5" + length.to_bytes(2) if length < 1 << 16 else b"\xc6" + length.to_bytes(4)
+            start = command.index(header, end) + len(header)
             while not command.startswith(value, start):
-                start = command.index(head, start) + len(head)
+                start = command.index(header, start) + len(header)
             end = start + length
             yield start, length
 

@@ -139,8 +139,8 @@ def _delete_state_rows(db: sqlite3.Connection, positions: list[int]) -> None:
 
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
     """Return the edits that are recorded in a file, but may not have been made. Raises `Damage`."""
-    found = db.execute(f"SELECT name, data, crc FROM {database}.fact WHERE name = 'unfinished'")
-    rows = list(checked(found, named_row_crc, "{!r}"))
+    cursor = db.execute(f"SELECT name, data, crc FROM {database}.fact WHERE name = 'unfinished'")
+    rows = list(checked(cursor, named_row_crc, "{!r}"))
     if not rows:
         return Edits()
     _, data = rows[0]
@@ -250,11 +250,11 @@ class StateTable:
         self.most_bytes = GATHER_BYTES
         """The size limit of the buffer. A node that is short of memory lowers it."""
         self._batches_to_wait = 0
-        """How many more batches of entries the next step waits for (rule 4)."""
+        """How many more batches of entries the next step waits for, after a mass deletion."""
         self._uncommitted = _StepSize()
         """The part of the buffer that the current transaction has written."""
         self.due = False
-        """Whether enough changes are buffered for a step (rule 2)."""
+        """Whether enough changes are buffered for a step."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.unfinished = unfinished(file.db)
@@ -277,8 +277,8 @@ class StateTable:
         return bool(self._gathered)
 
     def gather(self, term: int, changes: Changes) -> None:
-        """Buffer the changes that were made by the most recently applied entries, and decide whether a step is `due` to
-        write them. `term` is the term of the last entry."""
+        """Buffer the changes of the most recently applied entries, and set `due` if it is time for a *step*: a
+        transaction that writes some of the buffer to the tables. `term` is the term of the last entry."""
         if self._large.waiting:  # large values are on disk already, so a step won't write them again
             changes.bytes -= self._large.bytes_saved(changes)
         rows = len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
@@ -289,7 +289,8 @@ class StateTable:
         if self._batches_to_wait:
             self._batches_to_wait -= 1
         elif rows > GATHER_ROWS_AGAIN and _is_mass_deletion(rows, command_bytes=changes.bytes):
-            # Applying it was slow, and its step will be, too. Defer the step, so that no write waits for both (rule 4).
+            # A mass deletion is slow to apply in memory, and slow to write to the tables. Postpone the writing, so
+            # that no caller has to wait for both.
             self._batches_to_wait = REST_ENTRIES
         self._update_due()
 
@@ -337,9 +338,10 @@ class StateTable:
     def write_small_step(self, applied: schema.Applied, *, with_digest: bool) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
         back within its limits, if `MAX_STEP_BYTES` allows that. Given the tables' `Applied`, returns the new one.
-        `with_digest` says whether the state machine can compute its digest quickly (rule 6)."""
+        `with_digest` says whether the state machine can compute its digest quickly."""
         excess_rows = self._rows - self._most_rows()
         excess_bytes = self.bytes_behind - self.most_bytes
+        # Each digest is derived from the one before. If there is none to start from, take the state machine's.
         if with_digest and not applied.digest and not any(map(attrgetter("digest"), self._gathered)):
             latest = self._gathered[-1]
             latest.digest = latest.changes.digest()
@@ -413,25 +415,25 @@ class StateTable:
         `least_bytes` bytes, but never beyond `MAX_STEP_BYTES`.
         """
         pages: set[int] = set()
-        count = 0
+        batch_count = 0
         rows = 0
         size = 0
         has_journal = self.journal.takes_rows
         for batch in self._gathered:
             next_size = size + batch.changes.bytes
-            if count > 0:  # the first batch is always written
+            if batch_count > 0:  # the first batch is always written
                 if next_size > MAX_STEP_BYTES:
                     break
                 is_full = len(pages) >= STEP_PAGES or next_size > STEP_BYTES
                 if is_full and rows >= least_rows and size >= least_bytes:
                     break
-            count += 1
+            batch_count += 1
             rows += batch.rows
             size = next_size
             pages |= _pages(batch.changes, has_journal)
-            if batch.digest:
+            if batch.digest:  # end here, so that this digest can be stored with the tables
                 break
-        return count, len(pages)
+        return batch_count, len(pages)
 
     # -- writing the rows -------------------------------------------------------------------------------------------
 
@@ -503,18 +505,18 @@ class StateTable:
     def _postpone_overwrites(self, puts: list[StateRow]) -> list[StateRow]:
         """Move the rows that overwrite others to `unfinished`, and return the rows that must be written now."""
         (last_position,) = self._file.db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
-        now = []
-        later = []
+        write_now = []
+        write_later = []
         for row in puts:
             position, _, value, _, _ = row
             # New rows are added at the end of the table, so they change few pages. A row without a value refers to a
             # large one, and must change in the same transaction as that reference.
             if position > last_position or not value:
-                now.append(row)
+                write_now.append(row)
             else:
-                later.append(row)
-        self.unfinished = Edits(rewritten=sorted(later))
-        return now
+                write_later.append(row)
+        self.unfinished = Edits(rewritten=sorted(write_later))
+        return write_now
 
     def _leave_over(self, deletions: Edits) -> None:
         """Add these deletions to `leftover`."""

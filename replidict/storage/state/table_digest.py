@@ -27,20 +27,22 @@ def digest_after(
     `applied` describes the tables as they are now. `deleted_names` are rows of `kept` that are only left over."""
     if not applied.digest or changes.cleared:
         return b""
-    found = _rows(db, "SELECT number, data FROM session WHERE number IN", list(changes.sessions))
-    sessions = {number: msgspec.msgpack.decode(data, type=Session) for number, data in found}
-    found = _rows(db, "SELECT name, data FROM kept WHERE name IN", list(changes.system_rows.keys() - deleted_names))
-    system_rows = dict(journal.over_system_rows(found))
+    old_rows = _rows(db, "SELECT number, data FROM session WHERE number IN", list(changes.sessions))
+    old_sessions = {number: msgspec.msgpack.decode(data, type=Session) for number, data in old_rows}
+    old_system_rows = _rows(
+        db, "SELECT name, data FROM kept WHERE name IN", list(changes.system_rows.keys() - deleted_names)
+    )
+    system_rows = dict(journal.over_system_rows(old_system_rows))
 
     # A digest is a sum of hashes. So compute what the changes add to it, and replace the hash of the counters.
-    hashes = StateDigest(sessions)
-    before = hashes.settle()
+    hashes = StateDigest(old_sessions)
+    sum_before = hashes.settle()
     hashes.follow(changes, system_rows)
-    difference = hashes.settle() - before
+    difference = hashes.settle() - sum_before
 
-    counters = digest_of(0, applied.revision, applied.next_position)
-    rows = int.from_bytes(applied.digest, "little") - int.from_bytes(counters, "little")
-    return digest_of(rows + difference, changes.revision, changes.next_position)
+    counters_hash = digest_of(0, applied.revision, applied.next_position)
+    rows_hash = int.from_bytes(applied.digest, "little") - int.from_bytes(counters_hash, "little")
+    return digest_of(rows_hash + difference, changes.revision, changes.next_position)
 
 
 def _rows(db: sqlite3.Connection, select: str, keys: Sequence[int | str]) -> list[Any]:

@@ -78,7 +78,7 @@ def hold_rows_against_memory() -> Replacements:
     def differs(self: Scrubber, what: str) -> None:
         return None
 
-    yield Scrubber, "_differs", differs
+    yield Scrubber, "_fail_on_mismatch", differs
 
 
 @mutant("Identical everywhere", scenario=stories.nobody_differs_under_load)

@@ -44,7 +44,7 @@ def an_earlier_time_is_recorded() -> Replacements:
 @mutant("never early", scenario=scenarios.a_release_that_records_no_time_runs_in_between)
 def the_recorded_time_is_for_one_term() -> Replacements:
     """A recorded time is applied to the entries of a later leader, whose clock was behind."""
-    yield LastRun, "_covers", staticmethod(lambda last, store: True)
+    yield LastRun, "_covers_log", staticmethod(lambda last, store: True)
 
 
 @mutant("never late", scenario=scenarios.a_process_with_a_lease_is_restarted)
