@@ -53,42 +53,42 @@ from replidict.storage.archive.files import local_time
 @with_client
 def status(client: Client, as_json: bool) -> None:
     """Show the status of a node."""
-    found = client.request(msg.GetStatusRequest).status
+    node = client.request(msg.GetStatusRequest).status
     if as_json:
-        print_json(dataclasses.asdict(found))
+        print_json(dataclasses.asdict(node))
         return
-    connected = [address if address in found.connected else f"{address} (no connection)" for address in found.peers]
+    peers = [address if address in node.connected else f"{address} (no connection)" for address in node.peers]
     print_fields([
-        ("node", f"{found.address or client.address} ({found.node_id})"),
-        ("cluster", found.cluster_id or f"none yet: waiting for {found.waiting_for}"),
-        *([("", _other_cluster(found))] if found.other_cluster else []),
-        ("role", found.role),
-        *([("read-only", found.read_only)] if found.read_only else []),
-        ("leader", found.leader),
-        *([("waiting for", found.waiting_for)] if found.waiting_for and found.cluster_id else []),
-        ("term", found.term),
-        ("committed", f"up to log entry {found.commit_index}"),
-        ("applied", f"up to log entry {found.applied_index}"),
-        ("content", describe_content(found.keys, found.revision)),
-        *([("size", _fullness(found.dict_bytes, found.max_dict_bytes))] if found.max_dict_bytes else []),
-        ("others", ", ".join(connected) or None),
-        ("tolerates", _failures(found.failure_tolerance)),
-        *([("voter count", found.voter_count)] if found.voter_count else []),
-        *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
-        *([("zone", printable(found.zone))] if found.zone else []),
-        *([("voter zones", printable(", ".join(found.voter_zones)))] if found.voter_zones else []),
-        ("features", f"level {found.feature_level}"),
-        *([("", f"not higher yet, because {found.level_waits_for}")] if found.level_waits_for else []),
-        ("digest", f"{found.digest} at log entry {found.digest_index}" if found.digest else None),
-        *([("", f"it differs on {counted(found.differing, 'other member')}")] if found.differing else []),
-        ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
-        ("log", f"{found.log_entries} {noun_for(found.log_entries, 'entry', 'entries')}, {size(found.log_bytes)}"),
-        ("waits", f"{found.disk_wait * 1e3:.1f} ms for its disk, {found.gil_wait * 1e3:.1f} ms for the GIL"),
-        *([("backlog", f"{counted(found.queued_writes, 'write')} waiting to be sent")] if found.queued_writes else []),
-        *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
-        *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
-        *([("archive", _lag(found.archive_lag))] if found.archive_lag is not None else []),
-        *([("certificate", f"expires on {local_time(found.certificate_ends)}")] if found.certificate_ends else []),
+        ("node", f"{node.address or client.address} ({node.node_id})"),
+        ("cluster", node.cluster_id or f"none yet: waiting for {node.waiting_for}"),
+        *([("", _other_cluster(node))] if node.other_cluster else []),
+        ("role", node.role),
+        *([("read-only", node.read_only)] if node.read_only else []),
+        ("leader", node.leader),
+        *([("waiting for", node.waiting_for)] if node.waiting_for and node.cluster_id else []),
+        ("term", node.term),
+        ("committed", f"up to log entry {node.commit_index}"),
+        ("applied", f"up to log entry {node.applied_index}"),
+        ("content", describe_content(node.keys, node.revision)),
+        *([("size", _fullness(node.dict_bytes, node.max_dict_bytes))] if node.max_dict_bytes else []),
+        ("others", ", ".join(peers) or None),
+        ("tolerates", _failures(node.failure_tolerance)),
+        *([("voter count", node.voter_count)] if node.voter_count else []),
+        *([("standbys", ", ".join(node.standbys) or None)] if node.voter_count else []),
+        *([("zone", printable(node.zone))] if node.zone else []),
+        *([("voter zones", printable(", ".join(node.voter_zones)))] if node.voter_zones else []),
+        ("features", f"level {node.feature_level}"),
+        *([("", f"not higher yet, because {node.level_waits_for}")] if node.level_waits_for else []),
+        ("digest", f"{node.digest} at log entry {node.digest_index}" if node.digest else None),
+        *([("", f"it differs on {counted(node.differing, 'other member')}")] if node.differing else []),
+        ("used by", ", ".join(f"process {pid}" for pid in node.attached) or None),
+        ("log", f"{node.log_entries} {noun_for(node.log_entries, 'entry', 'entries')}, {size(node.log_bytes)}"),
+        ("waits", f"{node.disk_wait * 1e3:.1f} ms for its disk, {node.gil_wait * 1e3:.1f} ms for the GIL"),
+        *([("backlog", f"{counted(node.queued_writes, 'write')} waiting to be sent")] if node.queued_writes else []),
+        *([("priority", node.leader_priority)] if node.leader_priority != 1 else []),
+        *([("room", _room(node.room_bytes))] if node.room_bytes is not None else []),
+        *([("archive", _lag(node.archive_lag))] if node.archive_lag is not None else []),
+        *([("certificate", f"expires on {local_time(node.certificate_ends)}")] if node.certificate_ends else []),
     ])  # fmt: skip
 
 
@@ -100,8 +100,8 @@ def _lag(seconds: float) -> str:
     return f"{seconds:.1f} s behind" if seconds else "up to date"
 
 
-def _other_cluster(found: Status) -> str:
-    return f"a second cluster was found at {printable(', '.join(found.other_cluster))}: see the log of {found.address}"
+def _other_cluster(node: Status) -> str:
+    return f"a second cluster was found at {printable(', '.join(node.other_cluster))}: see the log of {node.address}"
 
 
 def _fullness(used: int, limit: int) -> str:
@@ -130,26 +130,26 @@ def members(client: Client, as_json: bool) -> None:
     if not node.cluster_id:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
     answer = client.request(msg.GetMembersRequest)
-    found = answer.members
+    listed_members = answer.members
     changes = node.member_changes
     if as_json:
         print_json({
-            "members": [dataclasses.asdict(member) for member in found],
+            "members": [dataclasses.asdict(member) for member in listed_members],
             "failure_tolerance": node.failure_tolerance,
             **({"other_cluster": node.other_cluster} if node.other_cluster else {}),
             **({"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}),
         })  # fmt: skip
         return
-    has_zones = any(member.zone for member in found)
+    has_zones = any(member.zone for member in listed_members)
     titles = ["member", "vote", "leads", "on disk up to", "last heard", "round trip", "release"]
     if has_zones:
         titles.append("zone")
-    print_table(titles, [_member_row(member, has_zones) for member in found])
+    print_table(titles, [_member_row(member, has_zones) for member in listed_members])
     click.echo(f"failure tolerance: {node.failure_tolerance}")
-    for member in found:
-        for other in member.disconnected:
-            if member.address < other:
-                click.echo(f"no connection between {member.address} and {other}")
+    for member in listed_members:
+        for other_address in member.disconnected:
+            if member.address < other_address:  # so that each link is named once
+                click.echo(f"no connection between {member.address} and {other_address}")
     for address, (seconds, ago) in answer.delays.items():
         click.echo(f"{address} or its link was slow {ago:.0f} s ago: a message went unanswered for {seconds:.1f} s")
     if node.other_cluster:
@@ -185,9 +185,9 @@ def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
     ADDRESS is where the other members will reach the node. Start the node with --join. It becomes a voter
     once it has caught up.
     """
-    client.request(msg.AddPeerRequest, address, not no_vote)
-    words = f"{address} is a member: start it with --join, if it is not running yet."
-    print_result(as_json, {"done": True, "address": address}, words)
+    client.request(msg.AddPeerRequest, address, voter=not no_vote)
+    message = f"{address} is a member: start it with --join, if it is not running yet."
+    print_result(as_json, {"done": True, "address": address}, message)
 
 
 @click.command()
@@ -200,16 +200,16 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
 
     The node at ADDRESS stops by itself; its directory can't be used again.
     """
-    with ExitStack() as opened:
-        client = opened.enter_context(connect())
-        asked = client.request(msg.GetStatusRequest).status
+    with ExitStack() as stack:
+        client = stack.enter_context(connect())
+        first_node = client.request(msg.GetStatusRequest).status
         # A node that removes itself stops before it can answer, so ask another member.
-        if asked.address is not None and named_among([asked.address], address) == asked.address:
-            for peer in asked.connected:
+        if first_node.address is not None and named_among([first_node.address], address) == first_node.address:
+            for peer in first_node.connected:
                 with suppress(UnreachableError):
-                    client = opened.enter_context(connect(peer))
+                    client = stack.enter_context(connect(peer))
                     break
-        opened.enter_context(unknown_if_interrupted(client))
+        stack.enter_context(unknown_if_interrupted(client))
         client.request(msg.RemovePeerRequest, address, force)
     print_result(as_json, {"done": True, "address": address}, f"{address} is no longer a member.")
 
@@ -240,14 +240,14 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 @with_client
 def locks(client: Client, as_json: bool) -> None:
     """List the locks with their holders and waiters."""
-    found = client.request(msg.GetLocksRequest).locks
+    held_locks = client.request(msg.GetLocksRequest).locks
     hint_without_leader(client, "this list may be out of date")
     if as_json:
-        print_json({"locks": [dataclasses.asdict(lock) for lock in found]})
+        print_json({"locks": [dataclasses.asdict(lock) for lock in held_locks]})
         return
     rows = [
         (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, local_time(lock.since), lock.waiters)
-        for lock in found
+        for lock in held_locks
     ]
     print_table(["lock", "holder", "says", "token", "since", "waiting"], rows)
 
@@ -264,10 +264,10 @@ def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> 
     its writes with fence= fail. If the lock has changed hands in the meantime, the new holder keeps it, and
     the exit status is 1.
     """
-    held = client.request(msg.BreakLockRequest, name, fencing_token).held
+    was_held = client.request(msg.BreakLockRequest, name, fencing_token).held
     if as_json:
-        print_json({"done": held})
-    if not held:
+        print_json({"done": was_held})
+    if not was_held:
         raise Failure(f"{name!r} is not held with the token {fencing_token}")
 
 
@@ -315,13 +315,13 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     def run(client: Client, number: int, operation: str, until: float) -> list[float]:
         """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
         keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
-        took: list[float] = []
-        while (before := time.perf_counter()) < until and not finished.is_set():
-            operations[operation](client, keys[len(took) % KEYS])
-            took.append(time.perf_counter() - before)
-        return took
+        durations: list[float] = []
+        while (call_began := time.perf_counter()) < until and not finished.is_set():
+            operations[operation](client, keys[len(durations) % KEYS])
+            durations.append(time.perf_counter() - call_began)
+        return durations
 
-    found = []
+    measurements = []
     with ExitStack() as stack:
         clients = [stack.enter_context(connect()) for _ in range(connections)]
         pool = stack.enter_context(ThreadPoolExecutor(connections))
@@ -331,29 +331,32 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
                 for name, count in plan:
                     began = time.perf_counter()
                     runs = pool.map(run, clients[:count], range(count), repeat(name), repeat(began + seconds))
-                    took = sorted(1000 * second for each in runs for second in each)  # in milliseconds
-                    if not took:
-                        took = [1000 * seconds]
-                    per_second = len(took) / (time.perf_counter() - began)
-                    p50 = took[len(took) // 2]
-                    p99 = took[len(took) * 99 // 100]
-                    found.append(Measured(name, count, per_second, p50, p99, took[-1]))
-                    show(len(found) / len(plan))
+                    durations = sorted(1000 * second for each in runs for second in each)  # in milliseconds
+                    if not durations:
+                        durations = [1000 * seconds]
+                    per_second = len(durations) / (time.perf_counter() - began)
+                    p50 = durations[len(durations) // 2]
+                    p99 = durations[len(durations) * 99 // 100]
+                    measurements.append(Measured(name, count, per_second, p50, p99, durations[-1]))
+                    show(len(measurements) / len(plan))
         finally:
             finished.set()
             pool.shutdown()  # wait for the threads, because each may still be writing a key
-            _remove(clients[0], prefix)
+            _delete_keys(clients[0], prefix)
     if as_json:
-        results = [each._asdict() for each in found]
+        results = [each._asdict() for each in measurements]
         print_json({"node": clients[0].address, "seconds": seconds, "size": size, "results": results})
         return
-    rows = [(*each[:2], round(each.per_second), *(f"{ms:.2f}" for ms in each[3:])) for each in found]
+    rows = [
+        (name, count, round(per_second), *(f"{ms:.2f}" for ms in latencies))
+        for name, count, per_second, *latencies in measurements
+    ]
     value_size = counted(size, "byte")
     click.echo(f"{clients[0].address}, values of {value_size}, {seconds:g} s each, milliseconds as seen from here")
     print_table(["operation", "connections", "per second", "p50", "p99", "longest"], rows)
 
 
-def _remove(client: Client, prefix: str) -> None:
-    listed = client.stream(msg.ListKeysRequest, prefix, None, msg.PAGE_MAX, True)
+def _delete_keys(client: Client, prefix: str) -> None:
+    listed = client.stream(msg.ListKeysRequest, prefix, after=None, limit=msg.PAGE_MAX, linearizable=True)
     for key in [key for part in listed for key in part.keys]:
         client.request(msg.DeleteRequest, key=key)

@@ -85,7 +85,7 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
 
     DATA is only read, never changed. Exits with status 5 if the data is damaged, in use or from a newer release,
     and with 8 if the node was removed, was refused as a copy of another, or its cluster was recovered without it. For
-    an archive, status 0 means that every file of its latest part is intact, and that it can be restored.
+    an archive, status 0 means that every file of its newest cluster is intact, and that it can be restored.
     """
     data = expand_home(location)
     if is_url(location) or _is_archive_folder(data):
@@ -95,20 +95,20 @@ def inspect_node(location: str, entries: int, as_json: bool) -> None:
         _show_backup(check(data), as_json)
         return
     with locked(data):
-        found = _with_history_checked(inspect(data, entries))
+        node = _with_history_checked(inspect(data, entries))
     if as_json:
-        print_json(_as_dict(found))
+        print_json(_as_dict(node))
     else:
-        print_fields(_fields(found))
-        if found.entries:
+        print_fields(_fields(node))
+        if node.entries:
             click.echo()
-            _print_entries(found)
-    if found.damage is not None:
-        raise StorageError(found.damage)
-    if (why := found.superseded or found.refused_copy) is not None:
+            _print_entries(node)
+    if node.damage is not None:
+        raise StorageError(node.damage)
+    if (why := node.superseded or node.refused_copy) is not None:
         raise RemovedError(f"{data} must not be opened again. {why}")
-    if found.removed:
-        raise removed(found.identity.address)
+    if node.removed:
+        raise removed(node.identity.address)
 
 
 def _is_archive_folder(path: Path) -> bool:
@@ -116,21 +116,21 @@ def _is_archive_folder(path: Path) -> bool:
     return not node_files_in(path) and path.is_dir() and any(listing(Folder(path).names()))
 
 
-def _print_entries(found: Inspected) -> None:
+def _print_entries(node: Inspected) -> None:
     rows = []
-    for entry in found.entries:
-        committed = "yes" if entry.index <= found.committed else "unknown"
+    for entry in node.entries:
+        committed = "yes" if entry.index <= node.committed else "unknown"
         rows.append((entry.index, entry.term, committed, described(entry.command)))
     print_table(["index", "term", "committed", "entry"], rows)
 
 
-def _with_history_checked(found: Inspected) -> Inspected:
+def _with_history_checked(node: Inspected) -> Inspected:
     """Add the damage that would not stop the node, but may prevent an undo."""
-    others = [each for each in (found.needless_damage, *damage_in_history(found.path)) if each]
-    if not others:
-        return found
-    verdict = found.damage or "the dict is intact, but some earlier states can't be restored. Check the disk:"
-    return replace(found, damage="\n".join([verdict, *others]))
+    history_damage = [each for each in (node.needless_damage, *damage_in_history(node.path)) if each]
+    if not history_damage:
+        return node
+    verdict = node.damage or "the dict is intact, but some earlier states can't be restored. Check the disk:"
+    return replace(node, damage="\n".join([verdict, *history_damage]))
 
 
 def _show_archive(location: str, as_json: bool) -> None:
@@ -164,11 +164,11 @@ def _show_archive(location: str, as_json: bool) -> None:
         click.echo(_INTACT)
 
 
-def _show_backup(found: Snapshot, as_json: bool) -> None:
-    fields: dict[str, object] = {"path": str(found.path)}
-    if (origin := found.origin) is not None:
+def _show_backup(snapshot: Snapshot, as_json: bool) -> None:
+    fields: dict[str, object] = {"path": str(snapshot.path)}
+    if (origin := snapshot.origin) is not None:
         fields |= {"taken_at": origin.taken_at, "address": origin.address, "cluster_id": origin.cluster_id}
-    fields |= {"keys": found.keys, "revision": found.revision, "index": found.index, "size": found.size}
+    fields |= {"keys": snapshot.keys, "revision": snapshot.revision, "index": snapshot.index, "size": snapshot.size}
     if as_json:
         print_json(fields)
     else:
@@ -178,27 +178,27 @@ def _show_backup(found: Snapshot, as_json: bool) -> None:
         click.echo(_INTACT)
 
 
-def _fields(found: Inspected) -> list[tuple[str, object]]:
-    behind = found.last_index - found.applied.index
-    log = f"{found.first_index} to {found.last_index}, the last of term {found.last_term}"
+def _fields(node: Inspected) -> list[tuple[str, object]]:
+    unapplied_count = node.last_index - node.applied.index
+    log_range = f"{node.first_index} to {node.last_index}, the last of term {node.last_term}"
     return [
-        ("node", f"{found.identity.address} ({found.identity.node_id})"),
-        ("cluster", found.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
-        *([("recovered", describe_recovery(found.recovered))] if found.recovered else []),
-        ("voters", " ".join(found.addresses_of(found.members.voters))),
-        ("learners", " ".join(found.addresses_of(found.members.learners)) or None),
-        ("term", found.vote.term),
-        ("voted for", found.voted_for),
-        ("log entries", log if found.first_index <= found.last_index else f"none, up to {found.last_index}"),
-        ("committed", f"at least {found.committed}"),
-        ("state table", f"up to {found.applied.index}: {describe_content(found.applied.rows, found.applied.revision)}"),
-        *([("", f"{behind} later log entries are not in it yet")] if behind else []),
-        *([("", "incomplete: the node had not received all of the cluster's data yet")] if found.lacks_data else []),
-        ("features", f"level {found.feature_level}"),
-        ("digest", None if found.digest is None else f"{found.digest.hex()} of the state table"),
-        ("size", f"{size(found.file_bytes)}, write-ahead log {size(found.wal_bytes)}"),
-        ("last written", f"{age(time.time() - found.written)} ago"),
-        ("integrity", "ok" if found.damage is None else "DAMAGED"),
+        ("node", f"{node.identity.address} ({node.identity.node_id})"),
+        ("cluster", node.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
+        *([("recovered", describe_recovery(node.recovered))] if node.recovered else []),
+        ("voters", " ".join(node.addresses_of(node.members.voters))),
+        ("learners", " ".join(node.addresses_of(node.members.learners)) or None),
+        ("term", node.vote.term),
+        ("voted for", node.voted_for),
+        ("log entries", log_range if node.first_index <= node.last_index else f"none, up to {node.last_index}"),
+        ("committed", f"at least {node.committed}"),
+        ("state table", f"up to {node.applied.index}: {describe_content(node.applied.rows, node.applied.revision)}"),
+        *([("", f"{unapplied_count} later log entries are not in it yet")] if unapplied_count else []),
+        *([("", "incomplete: the node had not received all of the cluster's data yet")] if node.lacks_data else []),
+        ("features", f"level {node.feature_level}"),
+        ("digest", None if node.digest is None else f"{node.digest.hex()} of the state table"),
+        ("size", f"{size(node.file_bytes)}, write-ahead log {size(node.wal_bytes)}"),
+        ("last written", f"{age(time.time() - node.written)} ago"),
+        ("integrity", "ok" if node.damage is None else "DAMAGED"),
     ]
 
 
@@ -209,35 +209,36 @@ def describe_recovery(recovered: schema.Recovered) -> str:
     return f"on {recovered.at} from the cluster {recovered.cluster_id}: {lost}"
 
 
-def _as_dict(found: Inspected) -> dict[str, object]:
-    was = found.recovered
+def _as_dict(node: Inspected) -> dict[str, object]:
+    recovery = node.recovered
     return {
-        "path": str(found.path),
-        **msgspec.structs.asdict(found.identity),
-        "address": None if found.identity.address == NO_NETWORK else found.identity.address,
-        "voters": found.addresses_of(found.members.voters),
-        "learners": found.addresses_of(found.members.learners),
-        "term": found.vote.term,
-        "voted_for": found.voted_for,
-        "first_index": found.first_index,
-        "last_index": found.last_index,
-        "last_term": found.last_term,
-        "committed_index": found.committed,
-        "applied_index": found.applied.index,
-        "revision": found.applied.revision,
-        "keys": found.applied.rows,
-        "feature_level": found.feature_level,
-        "digest": None if found.digest is None else found.digest.hex(),
-        "file_bytes": found.file_bytes,
-        "wal_bytes": found.wal_bytes,
-        "written": found.written,
-        "damage": found.damage,
-        "superseded": found.superseded,
-        "refused_copy": found.refused_copy,
-        "removed": found.removed,
-        "recovered": was and {name: getattr(was, name) for name in ("cluster_id", "at", "certain", "members")},
+        "path": str(node.path),
+        **msgspec.structs.asdict(node.identity),
+        "address": None if node.identity.address == NO_NETWORK else node.identity.address,
+        "voters": node.addresses_of(node.members.voters),
+        "learners": node.addresses_of(node.members.learners),
+        "term": node.vote.term,
+        "voted_for": node.voted_for,
+        "first_index": node.first_index,
+        "last_index": node.last_index,
+        "last_term": node.last_term,
+        "committed_index": node.committed,
+        "applied_index": node.applied.index,
+        "revision": node.applied.revision,
+        "keys": node.applied.rows,
+        "feature_level": node.feature_level,
+        "digest": None if node.digest is None else node.digest.hex(),
+        "file_bytes": node.file_bytes,
+        "wal_bytes": node.wal_bytes,
+        "written": node.written,
+        "damage": node.damage,
+        "superseded": node.superseded,
+        "refused_copy": node.refused_copy,
+        "removed": node.removed,
+        "recovered": recovery
+        and {name: getattr(recovery, name) for name in ("cluster_id", "at", "certain", "members")},
         "entries": [
-            {"index": entry.index, "term": entry.term, "entry": described(entry.command)} for entry in found.entries
+            {"index": entry.index, "term": entry.term, "entry": described(entry.command)} for entry in node.entries
         ],
     }
 
@@ -277,30 +278,30 @@ def recover(
     Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
     it and stops it.
     """
-    at = None if address is None else member_of(address)
-    with survivors(data, others) as found:
+    new_address = None if address is None else member_of(address)
+    with survivors(data, others) as disks:
         with redirect_stdout(sys.stderr) if as_json else nullcontext():
-            _print_survivors(found)
-            if (refusal := found.refusal()) is not None:
+            _print_survivors(disks)
+            if (refusal := disks.refusal()) is not None:
                 raise refusal
-            chosen = found.chosen
-            at = at or chosen.identity.address
+            chosen = disks.chosen
+            new_address = new_address or chosen.identity.address
             written = f"last written at {local_time(chosen.written)}"
             click.echo(f"\nState:   {describe_state(chosen.last_revision, chosen.identity.cluster_id, written)}")
-            click.echo(f"Target:  {data.absolute()}, {describe_address(at)}")
-            if not ignore_archive and (archive := archive or _archive_of(found)):
-                _compare_with_archive(found, archive, at)
-            _print_consequences(found)
+            click.echo(f"Target:  {data.absolute()}, {describe_address(new_address)}")
+            if not ignore_archive and (archive := archive or _archive_of(disks)):
+                _compare_with_archive(disks, archive, new_address)
+            _print_consequences(disks)
         if not yes:
             _ask(f"Continue with {data}?")
         try:
-            identity = found.recover(at)
+            identity = disks.recover(new_address)
         except KeyboardInterrupt as error:
             raise OutcomeUnknown(f"interrupted: check with replidict inspect {data}, or run this again") from error
-    how = "as before" if at == chosen.identity.address else "at that address"
+    how = "as before" if new_address == chosen.identity.address else "at that address"
     print_result(
         as_json,
-        {"done": True, "path": str(data), "certain": found.certain} | msgspec.structs.asdict(identity),
+        {"done": True, "path": str(data), "certain": disks.certain} | msgspec.structs.asdict(identity),
         f"{data} is the only member of the new cluster {identity.cluster_id}, at {identity.address}.\n"
         f"Start it {how}, and have the others join with empty directories.",
     )
@@ -311,23 +312,27 @@ def describe_address(address: str) -> str:
     return "without a network" if address == NO_NETWORK else f"at {address}"
 
 
-def _archive_of(found: Survivors) -> str | None:
+def _archive_of(disks: Survivors) -> str | None:
     """Return the archive that the survivors last ran with. `REPLIDICT_ARCHIVE` may add the credentials for it."""
-    noted = next(filter(None, (noted_archive(node.path) for node in found.nodes)), None)
-    exported = os.environ.get("REPLIDICT_ARCHIVE")
-    return exported if exported and (noted is None or shown(noted) == shown(exported)) else noted
+    recorded = next(filter(None, (noted_archive(node.path) for node in disks.nodes)), None)
+    from_environment = os.environ.get("REPLIDICT_ARCHIVE")
+    return (
+        from_environment
+        if from_environment and (recorded is None or shown(recorded) == shown(from_environment))
+        else recorded
+    )
 
 
-def _compare_with_archive(found: Survivors, archive: str, address: str) -> None:
+def _compare_with_archive(disks: Survivors, archive: str, address: str) -> None:
     """Raise `ReplidictError` if the archive has writes that the recovery would lose, or if that can't be ruled out."""
-    chosen = found.chosen
+    chosen = disks.chosen
     try:
         state = reading(archive, partial(state_at, when=None, codec=DEFAULT_CODEC))
         if not state.source.owner.may_be(Owner(chosen.origin)):
             raise StorageError(f"{state.source.name} belongs to another cluster")
     except (HistoryLost, StorageError) as error:
         problem = f"the archive could not be checked for later writes: {error}"
-        if not found.certain:
+        if not disks.certain:
             raise StorageError(
                 f"{problem}. Nothing was changed. Give its location and credentials in --archive, or add "
                 "--ignore-archive to go on without it"
@@ -335,11 +340,12 @@ def _compare_with_archive(found: Survivors, archive: str, address: str) -> None:
         click.echo(f"Warning: {problem}", err=True)
         return
     click.echo(f"Archive: {state.describe()}")
-    if not state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id)):
+    is_same_cluster = state.source.owner.may_be(Owner(chosen.origin, chosen.identity.cluster_id))
+    if not is_same_cluster:  # it is a predecessor or a successor
         if state.revision > chosen.last_revision:  # each restore raises the revision
             raise ReplidictError(
                 f"this cluster has been restored or recovered already, and its successor has uploaded to "
-                f"{state.source.name}. Nothing was changed. If that was only a trial copy, move its folder out of the "
+                f"{state.source.name}. Nothing was changed. If that was only a test, move its folder out of the "
                 "archive, and run this again. To recover these disks in any case, add --ignore-archive"
             )
     elif (state.term, state.applied_index) > (chosen.last_term, chosen.last_index):
@@ -359,18 +365,18 @@ def _ask(question: str) -> None:
         raise
 
 
-def _print_survivors(found: Survivors) -> None:
+def _print_survivors(disks: Survivors) -> None:
     rows = [
         (
-            each.path,
-            each.identity.address,
-            each.last_term,
-            each.last_index,
-            f"{age(time.time() - each.written)} ago",
-            " ".join(each.addresses_of(each.members.voters)),
-            "DAMAGED" if each.damage else "furthest" if each is found.furthest else "",
+            node.path,
+            node.identity.address,
+            node.last_term,
+            node.last_index,
+            f"{age(time.time() - node.written)} ago",
+            " ".join(node.addresses_of(node.members.voters)),
+            "DAMAGED" if node.damage else "furthest" if node is disks.furthest else "",
         )
-        for each in found.nodes
+        for node in disks.nodes
     ]
     print_table(["data", "node", "last term", "last index", "written", "voters", ""], rows)
 
@@ -392,27 +398,27 @@ def _print_warnings(node: Inspected) -> None:
         click.echo(f"{node.path} has no mark beside its file: it may lack writes that the node had acknowledged.")
 
 
-def _print_consequences(found: Survivors) -> None:
+def _print_consequences(disks: Survivors) -> None:
     """Print which writes the recovery may lose, and what the operator must do about the missing nodes."""
-    voters = len(found.furthest.members.voters)
-    missing = found.missing
+    voters = len(disks.furthest.members.voters)
+    missing = disks.missing
     click.echo()
     if missing:
         click.echo(f"Missing here: {len(missing)} of {counted(voters, 'voter')}, {' '.join(missing)}")
-    for node in found.nodes:
+    for node in disks.nodes:
         _print_warnings(node)
-    if found.certain:
+    if disks.certain:
         click.echo("Every write that was acknowledged is on one of these disks: none is lost, unless one of them")
         click.echo("is an older copy of what its node had. A copy of the whole directory can't be recognized.")
-    elif found.likely:
+    elif disks.likely:
         click.echo("None is lost, unless one of these disks is an older copy of what its node had, or the members")
-        click.echo(f"changed after log entry {found.chosen.last_index}, which these disks may not know about: in that")
+        click.echo(f"changed after log entry {disks.chosen.last_index}, which these disks may not know about: in that")
         click.echo("case, what others acknowledged since is LOST.")
     else:
         click.echo("Acknowledged writes that are on none of these disks are LOST: nobody can tell whether there")
         click.echo("are any.")
-    if found.unconfirmed:
-        click.echo(f"Log entries not known to be committed, which will be: {found.unconfirmed}. Some may have been")
+    if disks.unconfirmed:
+        click.echo(f"Log entries not known to be committed, which will be: {disks.unconfirmed}. Some may have been")
         click.echo("reported with an unknown outcome.")
     if missing:
         click.echo("Never start the missing nodes again with their old data, and don't let a supervisor do it. While")
@@ -440,13 +446,21 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
     warn_of_remote_file(file)
     try:
         with exiting_on_signals(), new_file(file) as (temporary, _):
-            made = _receive(client, temporary)
+            snapshot = _receive(client, temporary)
     except (ReplidictError, FileExistsError):
         raise
     except OSError as error:
         raise Failure(f"{file}: no backup was made: {error}") from error
-    result = {"path": str(file), "revision": made.revision, "index": made.index, "keys": made.keys, "size": made.size}
-    print_result(as_json, result, f"{file}: {describe_content(made.keys, made.revision)}, {size(made.size)}")
+    result = {
+        "path": str(file),
+        "revision": snapshot.revision,
+        "index": snapshot.index,
+        "keys": snapshot.keys,
+        "size": snapshot.size,
+    }
+    print_result(
+        as_json, result, f"{file}: {describe_content(snapshot.keys, snapshot.revision)}, {size(snapshot.size)}"
+    )
 
 
 def check_is_file(path: Path | str) -> None:

@@ -41,12 +41,12 @@ class Output:
 
     def __init__(self) -> None:
         self._out = sys.stdout.buffer
-        self._rest: IO[bytes] | None = None
+        self._overflow: IO[bytes] | None = None
         self._pipe: int | None = None
         with suppress(OSError):  # raised if the stream has no file descriptor
-            number = self._out.fileno()
-            if not stat.S_ISREG(os.fstat(number).st_mode) and sys.platform != "win32":
-                self._pipe = number
+            descriptor = self._out.fileno()
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode) and sys.platform != "win32":
+                self._pipe = descriptor
 
     def write(self, data: bytes) -> None:
         """Write data to standard output. If the reader has paused, buffer the data until `finish`."""
@@ -55,22 +55,22 @@ class Output:
             return
         deadline = clock() + PIPE_TIMEOUT
         for start in range(0, len(data), select.PIPE_BUF):  # a pipe that is ready accepts at least this much
-            if self._rest is None:
+            if self._overflow is None:
                 _, writable, _ = select.select([], [self._pipe], [], max(deadline - clock(), 0))
                 if not writable:
-                    self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
-            if self._rest is not None:
-                self._rest.write(data[start:])
+                    self._overflow = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
+            if self._overflow is not None:
+                self._overflow.write(data[start:])
                 return
             self._out.write(data[start : start + select.PIPE_BUF])
             self._out.flush()
 
     def finish(self) -> None:
         """Write any data that `write` has buffered."""
-        if self._rest is not None:
-            with self._rest:
-                self._rest.seek(0)
-                shutil.copyfileobj(self._rest, self._out)
+        if self._overflow is not None:
+            with self._overflow:
+                self._overflow.seek(0)
+                shutil.copyfileobj(self._overflow, self._out)
         self._out.flush()
 
 

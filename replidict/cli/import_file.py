@@ -96,13 +96,15 @@ class Checked:
 
     def _refuse_repeated(self) -> None:
         """Raise `InvalidFile` if a key occurs twice."""
-        repeated = "SELECT hash FROM entry GROUP BY hash HAVING count(*) > 1"
-        first: dict[Hashable, int | None] = {}
-        for line, key in self._db.execute(f"SELECT line, key FROM entry WHERE hash IN ({repeated}) ORDER BY rowid"):
+        repeated_hashes = "SELECT hash FROM entry GROUP BY hash HAVING count(*) > 1"
+        first_lines: dict[Hashable, int | None] = {}
+        for line, key in self._db.execute(
+            f"SELECT line, key FROM entry WHERE hash IN ({repeated_hashes}) ORDER BY rowid"
+        ):
             canonical = canonical_key(key)
-            if canonical in first:
-                raise duplicate_key(decode(key), line, first[canonical])
-            first[canonical] = line
+            if canonical in first_lines:
+                raise duplicate_key(decode(key), line, first_lines[canonical])
+            first_lines[canonical] = line
 
     def has_key_under(self, prefix: str) -> bool:
         """Whether any key begins with this prefix."""
@@ -114,23 +116,23 @@ class Checked:
         to a stream or a queue. With a token, some keys count as several."""
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
-        size = 0
-        keys = 0
+        batch_bytes = 0
+        batch_weight = 0
         rows = self._db.execute(f"SELECT key, value, ttl, job, wall FROM entry {where} ORDER BY rowid")
         for key, value, ttl, job, wall_ms in rows:
             if wall_ms:  # so that the entry also ends in time at feature level 5, which keeps only the ttl
                 ttl = max(min(ttl, wall_ms / 1000 - time.time()), 0.001)
             entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails), wall_ms)
-            length = entry.size
+            entry_bytes = entry.size
             weight = weight_of(key) if has_token else 1
-            if batch and (keys + weight > BATCH or size + length > BATCH_BYTES):
+            if batch and (batch_weight + weight > BATCH or batch_bytes + entry_bytes > BATCH_BYTES):
                 yield batch
                 batch = []
-                size = 0
-                keys = 0
+                batch_bytes = 0
+                batch_weight = 0
             batch.append(entry)
-            size += length
-            keys += weight
+            batch_bytes += entry_bytes
+            batch_weight += weight
         if batch:
             yield batch
 
@@ -202,9 +204,9 @@ def import_file(
                 with open_table(Path(file), table, key) as source, long_ints():
                     _check(checked.add(source.entries(text_keys=bool(prefix)), prefix, limits), source.done)
             else:
-                with click.open_file(file, "rb") as opened, long_ints():
-                    entries = _read_text(opened, limits, file, file_format, key, encoding)
-                    _check(checked.add(entries, prefix, limits), _position_in(opened))
+                with click.open_file(file, "rb") as stream, long_ints():
+                    entries = _read_text(stream, limits, file, file_format, key, encoding)
+                    _check(checked.add(entries, prefix, limits), _position_in(stream))
         except MemoryError as error:
             raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
         except InvalidFile as error:
@@ -275,13 +277,13 @@ def _write(client: Client, checked: Checked) -> int:
                 written += len(batch)
                 show(written / checked.count)
     except (ReplidictError, KeyboardInterrupt) as error:
-        unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
-        if not written and not unsure:
+        is_unknown = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
+        if not written and not is_unknown:
             raise
-        kind = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
-        raise kind(
+        error_type = type(error) if isinstance(error, DictFull | DiskFull) else OutcomeUnknown
+        raise error_type(
             f"{written:,} of {counted(checked.count, 'key is', 'keys are')} written, and "
-            f"{'perhaps some' if unsure else 'none'} of the others: {str(error) or 'interrupted'}. "
+            f"{'perhaps some' if is_unknown else 'none'} of the others: {str(error) or 'interrupted'}. "
             "It is safe to import the file again"
         ) from error
     return revision

@@ -101,21 +101,21 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
 def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
     """Print the jobs of a queue, or those in one state. Without `state`, also print its schedules."""
     parts = client.stream(msg.ListJobsRequest, prefix, state)
-    found = [
+    listed_jobs = [
         (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
         for part in parts
         for entry in part.entries
     ]
     schedules = _schedules(client, prefix) if state is None else []
-    if not found and not schedules:
+    if not listed_jobs and not schedules:
         _hint_at_queues(client, prefix)
     if as_json:
-        listed = {"jobs": [_for_scripts(*each) for each in found]}
-        print_json(listed | {"schedules": schedules} if state is None else listed)
+        result = {"jobs": [_for_scripts(*each) for each in listed_jobs]}
+        print_json(result | {"schedules": schedules} if state is None else result)
         return
     rows = [
         (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
-        for number, value, job in found
+        for number, value, job in listed_jobs
     ]
     print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
     if schedules:
@@ -125,18 +125,19 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
 
 def _schedules(client: Client, prefix: str) -> list[dict[str, str | None]]:
     """Describe the schedules. Each record is read by itself, because the node refuses a list with one bad value."""
-    under = records_of(prefix)
-    keys = [key for part in client.stream(msg.ListKeysRequest, under, None, msg.PAGE_MAX, False) for key in part.keys]
-    found = []
+    records_prefix = records_of(prefix)
+    parts = client.stream(msg.ListKeysRequest, records_prefix, after=None, limit=msg.PAGE_MAX, linearizable=False)
+    keys = [key for part in parts for key in part.keys]
+    schedules = []
     for key in keys:
         try:
-            data = client.request(msg.GetRequest, key, False).value or b""
+            data = client.request(msg.GetRequest, key, linearizable=False).value or b""
         except EncodingError:
             continue
         record = decode_record(data)
         if record is not None or data.startswith(LABEL):  # the latter is a record that a custom codec has encoded
-            found.append(described(decode(key).removeprefix(under), record))
-    return found
+            schedules.append(described(decode(key).removeprefix(records_prefix), record))
+    return schedules
 
 
 def _hint_at_queues(client: Client, prefix: str) -> None:

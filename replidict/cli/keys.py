@@ -56,14 +56,14 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
     The value reflects every completed write, unless you pass --local. Exits with status 1 if the key doesn't
     exist.
     """
-    name = encode_key(read(key, literal_key))
-    found = client.request(msg.GetRequest, name, not local)
-    if found.value is None:
+    encoded_key = encode_key(read(key, literal_key))
+    answer = client.request(msg.GetRequest, encoded_key, linearizable=not local)
+    if answer.value is None:
         raise Failure(f"there is no key {key!r}")
-    value = value_of(decode, decode_key(name), found.value)
+    value = value_of(decode, decode_key(encoded_key), answer.value)
     if as_json:
-        result = {"key": for_scripts(decode_key(name)), "value": for_scripts(value)}
-        print_json(result | {"type": type(value).__name__, "revision": found.revision})
+        result = {"key": for_scripts(decode_key(encoded_key)), "value": for_scripts(value)}
+        print_json(result | {"type": type(value).__name__, "revision": answer.revision})
     elif raw:
         if not isinstance(value, str | bytes | bytearray):
             raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
@@ -72,7 +72,7 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         except UnicodeEncodeError as error:
             raise Failure("the value can't be encoded as UTF-8, so it has no raw form: leave out --raw") from error
     else:
-        click.echo(shown(value, literal, but="\t\n" if is_terminal(sys.stdout) else None), color=True)
+        click.echo(shown(value, literal, allowed="\t\n" if is_terminal(sys.stdout) else None), color=True)
 
 
 def _fence(text: str) -> tuple[str, int]:
@@ -114,7 +114,7 @@ def set_value(
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent and --if-revision can't be used together")
-    name = encode_key(read(key, literal_key))
+    encoded_key = encode_key(read(key, literal_key))
     if value is None and sys.stdin is None:
         raise click.UsageError("standard input is closed: give VALUE")
     try:
@@ -127,20 +127,20 @@ def set_value(
             check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
         answer: msg.ConditionAnswer | msg.RevisionAnswer
         if fence is not None:
-            answer = client.request(msg.SetFencedRequest, name, data, *fence, ttl, if_absent, if_revision)
+            answer = client.request(msg.SetFencedRequest, encoded_key, data, *fence, ttl, if_absent, if_revision)
         elif ttl is not None:
-            answer = client.request(msg.SetWithTtlRequest, name, data, ttl, if_absent, if_revision)
+            answer = client.request(msg.SetWithTtlRequest, encoded_key, data, ttl, if_absent, if_revision)
         elif if_revision is not None:
-            answer = client.request(msg.ReplaceRequest, name, data, if_revision)
+            answer = client.request(msg.ReplaceRequest, encoded_key, data, if_revision)
         elif if_absent:
-            answer = client.request(msg.AddRequest, name, data)
+            answer = client.request(msg.AddRequest, encoded_key, data)
         else:
-            answer = client.request(msg.SetRequest, name, data)
-        held = isinstance(answer, msg.RevisionAnswer) or answer.held
+            answer = client.request(msg.SetRequest, encoded_key, data)
+        was_stored = isinstance(answer, msg.RevisionAnswer) or answer.held
         result = {"revision": answer.revision} if isinstance(answer, msg.RevisionAnswer) else {}
         if as_json:
-            print_json({"done": held, **result})
-        if not held:
+            print_json({"done": was_stored, **result})
+        if not was_stored:
             raise Failure(f"not stored: {key!r} " + ("exists" if if_absent else f"is not at revision {if_revision}"))
         if value is not None and not literal:
             hint_at_literal(value)
@@ -181,20 +181,18 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
     BY defaults to 1, and may be negative or a float. A missing key counts as 0. Exit status: 1 the value is
     not a number, 3 nothing added, 4 outcome unknown.
     """
-    amount = read(by, True)
+    amount = read(by, literal=True)
     if type(amount) not in (int, float):
         raise click.UsageError(f"{brief(by)} is not a number")
-    name = encode_key(read(key, literal_key))
-    data = encode(amount)
-    nothing = encode(0)
-    result = client.request(msg.IncrementRequest, name, data, nothing)
+    encoded_key = encode_key(read(key, literal_key))
+    result = client.request(msg.IncrementRequest, encoded_key, by=encode(amount), default=encode(0))
     if as_json:
-        print_json(_member("value", result.value))
+        print_json(_json_field("value", result.value))
     else:
-        click.echo(shown(decode(result.value), True))
+        click.echo(shown(decode(result.value), as_literal=True))
 
 
-def _member(name: str, data: bytes) -> dict[str, object]:
+def _json_field(name: str, data: bytes) -> dict[str, object]:
     """Return `{name: value}` for JSON output. If the stored data can't be shown as JSON, the value is null, and an
     extra member `unshown` gives the reason."""
     try:
@@ -241,17 +239,17 @@ def delete(
         if not count:
             hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
         return
-    name = encode_key(read(key or "", literal_key))
+    encoded_key = encode_key(read(key or "", literal_key))
     if if_revision is None:
-        held = client.request(msg.DeleteRequest, name).held
-        why = f"there is no key {key!r}"
+        was_deleted = client.request(msg.DeleteRequest, encoded_key).held
+        failure = f"there is no key {key!r}"
     else:
-        held = client.request(msg.DeleteIfRequest, name, if_revision).held
-        why = f"not deleted: {key!r} is not at revision {if_revision}, or does not exist"
+        was_deleted = client.request(msg.DeleteIfRequest, encoded_key, if_revision).held
+        failure = f"not deleted: {key!r} is not at revision {if_revision}, or does not exist"
     if as_json:
-        print_json({"done": held})
-    if not held:
-        raise Failure(why)
+        print_json({"done": was_deleted})
+    if not was_deleted:
+        raise Failure(failure)
 
 
 @click.command()
@@ -279,18 +277,18 @@ def keys(
 
     Keys are sorted by code point, and those that aren't strings come last.
     """
-    start = None if after is None else encode_key(read(after, literal_key))
-    found = _decoded(_pages(connect, values, prefix, start, limit, not local))
+    encoded_after = None if after is None else encode_key(read(after, literal_key))
+    pairs = _decoded(_pages(connect, values, prefix, encoded_after, limit, linearizable=not local))
     count = 0
     if as_json:
         listed = [
             {"key": for_scripts(key), "value": for_scripts(value)} if values else for_scripts(key)
-            for key, value in found
+            for key, value in pairs
         ]
         count = len(listed)
         print_json({"entries" if values else "keys": listed})
     else:
-        for count, (key, value) in enumerate(found, 1):  # noqa: B007 -- it is used below
+        for count, (key, value) in enumerate(pairs, 1):  # noqa: B007 -- it is used below
             line = shown(key, literal)
             click.echo(f"{line}\t{shown(value, literal)}" if values else line, color=True)
     if not count:
@@ -316,14 +314,14 @@ def _pages(
     A node disconnects a client that has stopped reading, for instance while a pager is waiting for the user. The next
     page then starts after the last key received.
     """
-    kind: Callable[..., Asks[Any]] = msg.ListEntriesRequest if values else msg.ListKeysRequest
-    left = limit
-    while left is None or left > 0:
-        wanted = msg.PAGE_MAX if left is None else min(left, msg.PAGE_MAX)
+    request_type: Callable[..., Asks[Any]] = msg.ListEntriesRequest if values else msg.ListKeysRequest
+    remaining = limit
+    while remaining is None or remaining > 0:
+        page_size = msg.PAGE_MAX if remaining is None else min(remaining, msg.PAGE_MAX)
         count = 0
         with connect() as client:
             try:
-                for part in client.stream(kind, prefix, after, wanted, linearizable):
+                for part in client.stream(request_type, prefix, after, page_size, linearizable):
                     entries = part.entries if values else [msg.EncodedEntry(key, None) for key in part.keys]
                     yield from (entry for entry in entries if entry.value is not None or not values)
                     count += len(entries)
@@ -332,10 +330,10 @@ def _pages(
                 if not client.lost or not count:
                     raise
             else:
-                if count < wanted:
+                if count < page_size:
                     return
-        if left is not None:
-            left -= count
+        if remaining is not None:
+            remaining -= count
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
@@ -373,13 +371,15 @@ def watch(
     def moved(why: str, to: str) -> None:
         click.echo(f"{why}; continuing with {to}", err=True)
 
-    start = (key or prefix or "").rstrip("*")
-    hint_at_prefix(key or prefix, f"--prefix {start}")
-    name = None if key is None else encode_key(read(key, literal_key))
+    without_star = (key or prefix or "").rstrip("*")
+    hint_at_prefix(key or prefix, f"--prefix {without_star}")
+    encoded_key = None if key is None else encode_key(read(key, literal_key))
     nodes = nodes_of(click.get_current_context().params["node"])
-    given = nodes if isinstance(nodes, list) else []
+    addresses = nodes if isinstance(nodes, list) else []
     try:
-        for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved, addresses=given):
+        for revision, events in follow(
+            connect, key=encoded_key, prefix=prefix, after=after, moved=moved, addresses=addresses
+        ):
             if not as_json:
                 _print(revision, events, literal)
             elif events:
@@ -394,7 +394,7 @@ def _for_scripts(event: EncodedEvent) -> dict[str, object]:
     result: dict[str, object] = {"kind": event.kind}
     for name, data in (("key", event.key), ("value", event.value), ("previous", event.previous)):
         if data is not None:
-            result |= _member(name, data)
+            result |= _json_field(name, data)
     return result
 
 
@@ -408,5 +408,5 @@ def _print(revision: int, events: Sequence[EncodedEvent], literal: bool) -> None
             continue
         line = f"{revision} {event.kind} {shown(key, literal)}"
         if event.value is not None:
-            line += " " + shown(value, literal, but="\t" if not sys.stdout.isatty() else "")
+            line += " " + shown(value, literal, allowed="\t" if not sys.stdout.isatty() else "")
         click.echo(line, color=True)

@@ -129,10 +129,10 @@ def _check_tokens(text: str) -> None:
 
 
 def _unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        raise click.UsageError(f"a key occurs twice in {brief(found)}, or two keys are equal")
-    return found
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        raise click.UsageError(f"a key occurs twice in {brief(members)}, or two keys are equal")
+    return members
 
 
 def _finite(text: str) -> float:
@@ -203,7 +203,7 @@ def hint_at_prefix(text: str | None, instead: str) -> None:
 
 
 def from_input(data: bytes, literal: bool) -> Any:
-    """Convert data from standard input to a value (rule 3). Raises `click.UsageError` if `literal` is true and the data
+    """Convert data from standard input to a value. Raises `click.UsageError` if `literal` is true and the data
     is not a valid literal."""
     value = text_or_bytes(data)
     if not literal:
@@ -221,14 +221,16 @@ def text_or_bytes(data: bytes) -> str | bytes:
         return data
 
 
-def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
-    """Format a key or value as human-readable text (rules 1 and 2).
+def shown(value: Any, as_literal: bool = False, allowed: str | None = "") -> str:
+    """Format a key or value for people: a str as it is, and any other type as a Python literal.
 
-    Control characters are escaped, because they could confuse a terminal or a line-based program. `but` lists the
-    exceptions; None allows them all.
+    A str with control characters is shown as a literal, too, because they could confuse a terminal or a line-based
+    program. `allowed` lists the control characters that are harmless; None allows them all.
     """
     if type(value) is str and not as_literal:
-        must_escape = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
+        must_escape = allowed is not None and any(
+            unicodedata.category(each) == "Cc" and each not in allowed for each in value
+        )
         with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
             value.encode()
             if not must_escape:

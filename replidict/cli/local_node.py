@@ -36,7 +36,7 @@ from replidict.version import OLDEST
 
 
 def open_directory(path: Path, given: Mapping[str, Any], timeout: float) -> ReplicatedDict[Any, Any]:
-    """Attach to the node of a directory without a copy, and start it if necessary (rules 2 and 3). `given` has the
+    """Attach to the node of a directory without a copy, and start it if necessary. `given` has the
     options that the user has set, by name."""
     limits: dict[str, Any] = limits_of(path) or {
         "max_dict_bytes": directory.size_limit_of(path),
@@ -68,14 +68,14 @@ class LocalNode:
         self._identity = identity
 
     def address_to_use(self, timeout: float, protection: Mapping[str, Any]) -> str | None:
-        """Return the node's address if the command has to use the network, and None otherwise (rule 1)."""
+        """Return the node's address if the command has to use the network, and None otherwise."""
         address = self._identity.address
         has_token = "token" in protection
         if address == NO_NETWORK:
             self._check_access(has_token)
             return None
         if not has_token:
-            with suppress(ReplidictError), self.reconnect(timeout):
+            with suppress(ReplidictError), self.reconnect(timeout):  # try the socket in its directory
                 return None
         with Client(address, security=security_for(address, **protection), timeout=timeout) as client:
             if client.node_id != self._identity.node_id:
@@ -92,7 +92,7 @@ class LocalNode:
             raise SecurityError(f"{self.path} belongs to another user: run the command with sudo -u '#{self._owner}'")
 
     def open(self, timeout: float) -> ReplicatedDict[Any, Any]:
-        """Attach to the node without a copy, and start it if necessary (rule 2)."""
+        """Attach to the node without a copy, and start it if necessary."""
         with as_unreachable():
             return open_directory(self.path, self._options, timeout)
 

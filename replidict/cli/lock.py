@@ -129,14 +129,14 @@ def lock(
             d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
         except ReadTimeout as error:
             raise _no_majority(name) from error
-        wanted = d.lock(name, ttl=ttl, shared=shared, info=info)
+        named_lock = d.lock(name, ttl=ttl, shared=shared, info=info)
         if wait is None:
             wait = 0.0 if no_wait else inf
-        held = _acquire(d, wanted, ttl, wait)
+        held = _acquire(d, named_lock, ttl, wait)
         with closing(group):  # before the dict is closed, which frees the lock
             status = _run(group, command, held, ttl)
         try:
-            wanted.release()
+            named_lock.release()
         except LockLost as error:
             raise Failure(f"{error}. The command has exited with status {status}", LOST) from error
     if group.was_interrupted:
@@ -173,15 +173,15 @@ def _die_of_sigint(*, with_job: bool) -> None:
     os.kill(0 if with_job else os.getpid(), signal.SIGINT)
 
 
-def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: float) -> Held:
+def _acquire(d: ReplicatedDict[Any, Any], named_lock: Lock, ttl: float, seconds: float) -> Held:
     """Wait for the lock for up to `seconds`. Raises `Failure` if somebody else has it, or there is no majority."""
     deadline = clock() + seconds
     while True:
         timeout = None if seconds > SECONDS_MAX else max(deadline - clock(), 0.0)
-        if not wanted.acquire(timeout=timeout):
-            _fail_unless_free(d, wanted.name)
+        if not named_lock.acquire(timeout=timeout):
+            _fail_unless_free(d, named_lock.name)
             continue
-        held = wanted.held
+        held = named_lock.held
         assert held is not None
         # Wait for a recent renewal, or the command might be killed as soon as it has started.
         while clock() > renewed_at(held) + START_BEFORE * ttl and not held.lost.wait(POLL_SECONDS):
@@ -189,7 +189,7 @@ def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: flo
         if is_held(held):
             return held
         with suppress(LockLost):
-            wanted.release()
+            named_lock.release()
         if clock() > deadline:
             raise Failure(f"the lock {held.name!r} was lost before the command could start: use a longer --ttl", LOST)
 
@@ -240,49 +240,51 @@ def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue
         raise NotImplementedError
     was_terminated = False
     was_told_to_stop = False
-    for_leftovers: Iterator[int] | None = None
-    running_at = clock()
+    leftover_signals: Iterator[int] | None = None
+    last_seen_running = clock()
     while True:
         held.check()
-        exited = group.poll()
+        exit_status = group.poll()
         group.follow_stop(partial(is_held, held))
-        renewed = renewed_at(held)
-        group.kill_at(renewed + KILL_AT * ttl)
-        if exited is None:
-            running_at = clock()
-        if exited is not None and (clock() >= running_at + CLEAN_UP_SECONDS or not group.is_terminating()):
-            is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
-            for_leftovers = for_leftovers or _signals_for_leftovers(is_normal)
-            due = next(for_leftovers, None)
-            if due is None or not group.send_to_all(due, daemons=not is_normal):
+        last_renewal = renewed_at(held)
+        group.kill_at(last_renewal + KILL_AT * ttl)
+        if exit_status is None:
+            last_seen_running = clock()
+        if exit_status is not None and (clock() >= last_seen_running + CLEAN_UP_SECONDS or not group.is_terminating()):
+            # The command has ended. Signal the processes that it has left behind, until there are none.
+            ended_normally = exit_status >= 0 and not (was_terminated or was_told_to_stop)
+            leftover_signals = leftover_signals or _signals_for_leftovers(ended_normally)
+            next_signal = next(leftover_signals, None)
+            if next_signal is None or not group.send_to_all(next_signal, daemons=not ended_normally):
                 break
-        elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
+        elif not was_terminated and clock() >= last_renewal + TERMINATE_AT * ttl:
             was_terminated = group.terminate()
         with suppress(Empty):
-            number = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
-            was_told_to_stop |= number.name in STOPPING
-            if number == signal.SIGTERM:  # a script's trap has to wait for its current step, even one under `timeout`
+            received = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
+            was_told_to_stop |= received.name in STOPPING
+            if received == signal.SIGTERM:  # to all descendants, because a script's trap waits for its current step
                 group.terminate()
-            elif number != signal.SIGCHLD:
-                group.send(number)
+            elif received != signal.SIGCHLD:
+                group.send(received)
     held.check()
-    if is_normal:
+    if ended_normally:
         group.spare_daemons()
     if was_terminated:
         raise Failure(
             f"the lock {held.name!r} was not renewed for {TERMINATE_AT * ttl:.3g} s, so the command got SIGTERM. It "
-            f"has exited with status {_as_in_a_shell(exited)}. Check that a majority can be reached, or use a longer "
-            "--ttl",
+            f"has exited with status {_as_in_a_shell(exit_status)}. Check that a majority can be reached, or use a "
+            "longer --ttl",
             LOST,
         )
-    return _as_in_a_shell(exited)
+    return _as_in_a_shell(exit_status)
 
 
-def _signals_for_leftovers(is_normal: bool) -> Iterator[int]:
-    """Yield the signal that is due for the processes that outlive the command, or 0 if none is (rules 2 and 3)."""
+def _signals_for_leftovers(ended_normally: bool) -> Iterator[int]:
+    """Each time it is asked, yield the signal that is due for the processes that outlive the command: SIGTERM, and
+    later SIGKILL. In between, yield 0, which only tests whether any of them are left."""
     if sys.platform == "win32":
         raise NotImplementedError
-    grace = [0] if is_normal else []  # gives a new process time to become a daemon
+    grace = [0] if ended_normally else []  # gives a new process time to become a daemon
     for number in [*grace, signal.SIGTERM, signal.SIGKILL]:
         until = clock() + LEFTOVER_SECONDS
         yield number

@@ -33,7 +33,7 @@ def described(command: bytes) -> str:
         case cmd.OpenSession():
             return "a session begins"
         case cmd.Batch(operations=operations):
-            return _some(operations, _operation, "; ") or "no writes"
+            return _first_few(operations, _operation, "; ") or "no writes"
         case cmd.Configuration(voters=voters, learners=learners):
             return f"voters {' '.join(voters)}" + (f", learners {' '.join(learners)}" if learners else "")
         case cmd.RaiseLevel(level=level):
@@ -62,28 +62,28 @@ def _operation(operation: cmd.Part) -> str:
             return words + for_how_long + ("" if lease is None else f" with lease {lease}")
         case cmd.Transact():
             conditions = _conditions(operation)
-            return f"{words} if {_some(conditions, str)}" if conditions else words
+            return f"{words} if {_first_few(conditions, str)}" if conditions else words
     return words
 
 
 def _conditions(transaction: cmd.Transact) -> list[str]:
     """Describe what must be unchanged for a transaction to commit."""
-    found = []
+    conditions = []
     for key, revision in transaction.checks:
         state = "absent" if revision is None else f"at revision {revision}"
-        found.append(f"{_field('key', key)} {state}")
+        conditions.append(f"{_field('key', key)} {state}")
     if transaction.whole is not None:
-        found.append(f"all at revision {transaction.whole}")
+        conditions.append(f"all at revision {transaction.whole}")
     if isinstance(transaction, cmd.TransactUnder):
         for keys, count, newest in transaction.ranges:
             start = f" from {literal(keys.first)}" if keys.first else ""
             end = "" if keys.behind is None else f" before {literal(keys.behind)}"
             where = f"under {literal(keys.prefix)}{start}{end}"
-            found.append(f"{count} {noun_for(count, 'key')} {where} up to revision {newest}")
-    return found
+            conditions.append(f"{count} {noun_for(count, 'key')} {where} up to revision {newest}")
+    return conditions
 
 
-def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
+def _first_few(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
     more = len(items) - SHOWN
     return between.join(map(words, items[:SHOWN])) + (f"{between}and {more} more" if more > 0 else "")
 
@@ -93,14 +93,14 @@ def _field(name: str, value: Any) -> str:
     if name == "operation":
         return _operation(value)
     if name == "writes":
-        return _some(value, _operation) or "no writes"
+        return _first_few(value, _operation) or "no writes"
     if name == "items":
-        return _some(value, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
+        return _first_few(value, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
     if isinstance(value, bytes):
         try:
             return shortened(literal((decode_key if name == "key" else DEFAULT_CODEC.decode)(value)), 40)
         except EncodingError:  # encoded by the program's own codec
             return shortened(repr(value), 40)
     if isinstance(value, list):
-        return _some(value, str)
+        return _first_few(value, str)
     return f"{value / 1000:g} s" if name == "ttl_ms" and value is not None else shortened(literal(value))

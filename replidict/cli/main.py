@@ -161,16 +161,16 @@ def _options_of(flags: dict[str, Any], assignments: Iterable[str]) -> Options:
     """Combine the flags that are named after options with the arguments of `--option`. Raises `click.UsageError` or
     `ValueError` if one is invalid, or if they contradict each other."""
     source_of = click.get_current_context().get_parameter_source
-    given = {name: value for name, value in flags.items() if source_of(name) is ParameterSource.COMMANDLINE}
+    explicit = {name: value for name, value in flags.items() if source_of(name) is ParameterSource.COMMANDLINE}
     for assignment in assignments:
         try:
             name, value = _parse_assignment(assignment)
         except ValueError as error:
             raise click.UsageError(f"--option {assignment!r}: {error}") from None
-        if name in given and given[name] != value:
-            raise click.UsageError(f"{name} is given twice, as {given[name]!r} and as {value!r}: leave one out")
-        given[name] = value
-    return Options(**flags | given)
+        if name in explicit and explicit[name] != value:
+            raise click.UsageError(f"{name} is given twice, as {explicit[name]!r} and as {value!r}: leave one out")
+        explicit[name] = value
+    return Options(**flags | explicit)
 
 
 def _parse_assignment(assignment: str) -> tuple[str, object]:
@@ -243,8 +243,8 @@ def _warn_of_repeats(command: click.Command) -> None:
     parse = command.parse_args
 
     def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
-        _, _, given = command.make_parser(ctx).parse_args(args.copy())
-        for option, count in Counter(given).items():
+        _, _, used_parameters = command.make_parser(ctx).parse_args(args.copy())
+        for option, count in Counter(used_parameters).items():
             if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
                 click.echo(f"Warning: {option.opts[-1]} is given {count} times, and only the last counts", err=True)
         return parse(ctx, args)

@@ -51,20 +51,20 @@ def parse_moment(text: str, now: dt.datetime | None = None) -> When:
             raise _Unclear(f"has commas: write the revision as {text.replace(',', '')}")
         if text.isdecimal():
             return int(text)
-        found = _parse_time(text, now)
-        if found > now:
+        moment = _parse_time(text, now)
+        if moment > now:
             raise _Unclear(
-                f"is in the future: it means {local_time(found.timestamp())}, and now it is "
+                f"is in the future: it means {local_time(moment.timestamp())}, and now it is "
                 f"{local_time(now.timestamp())}. Add the day or the time zone, as in 'yesterday 23:50' or '03:05 UTC'"
             )
-        local_time(found.timestamp())  # refuses a year that can't be shown
+        local_time(moment.timestamp())  # refuses a year that can't be shown
     except _Unclear as why:
         raise click.BadParameter(f"{text!r} {why}") from None
     except (ValueError, OverflowError, OSError):
         raise click.BadParameter(
             f"{text!r} is neither a revision, nor a time such as '14:05', '2026-12-26 14:05 UTC' or '1h30m ago'"
         ) from None
-    return found
+    return moment
 
 
 def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
@@ -83,17 +83,17 @@ def _parse_time(text: str, now: dt.datetime) -> dt.datetime:
             raise _Unclear("is ambiguous: put colons between the hours, minutes and seconds, as in '03:45'")
         raise ValueError(text)
     hour = int(match["hour"])
-    name = match["zone"] or ""
+    zone_name = match["zone"] or ""
     if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(text)
         hour = hour % 12 + 12 * (match["half"].lower() == "pm")
     microseconds = int((match["fraction"] or "")[:6].ljust(6, "0"))
     clock = dt.time(hour, int(match["minute"]), int(match["second"] or 0), microseconds)
-    zone = _parse_zone(name)
+    zone = _parse_zone(zone_name)
     date_text = (match["date"] or "today") + (match["early_year"] or "") + (match["year"] or "")
     day = _parse_date(date_text, today=now.astimezone(zone).date())
-    return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else name.upper())
+    return _with_offset(dt.datetime.combine(day, clock, zone), "" if zone else zone_name.upper())
 
 
 def _with_colons(text: str) -> str:
@@ -127,33 +127,33 @@ def _parse_date(text: str, today: dt.date) -> dt.date:
     text = _WEEKDAY.sub("", text.lower().replace(",", "").removesuffix(" at"))
     if text in ("today", "yesterday"):
         return today - dt.timedelta(days=text == "yesterday")
-    found = set()
+    dates = set()
     for form in (*_DATES, "%m/%d/%Y", "%d/%m/%Y"):
         with suppress(ValueError):
-            found.add(dt.datetime.strptime(text, form).date())
+            dates.add(dt.datetime.strptime(text, form).date())
         with suppress(ValueError):  # logs often leave out the year
             day = dt.datetime.strptime(f"{text} {today.year}", form).date()
             is_last_year = (day - today).days > 182
-            found.add(day.replace(year=day.year - 1) if is_last_year else day)
-    if len(found) > 1:
-        raise _Unclear(f"is ambiguous: write the date as {min(found)} or {max(found)}")
-    if not found:
+            dates.add(day.replace(year=day.year - 1) if is_last_year else day)
+    if len(dates) > 1:
+        raise _Unclear(f"is ambiguous: write the date as {min(dates)} or {max(dates)}")
+    if not dates:
         raise ValueError(text)
-    return found.pop()
+    return dates.pop()
 
 
 def _with_offset(given: dt.datetime, abbreviation: str = "") -> dt.datetime:
     """Return a time with its offset from UTC. A time without a zone is local, and `abbreviation` may say whether it is
     daylight saving time. Refuses a time that the clocks have shown twice, or never."""
-    found = {}
+    readings = {}
     for fold in (0, 1):
         seconds = given.replace(fold=fold).timestamp()
-        shown = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone(given.tzinfo)
-        if shown.timetuple()[:6] == given.timetuple()[:6] and abbreviation in ("", shown.tzname()):
-            found[seconds] = shown
-    if not found:
+        local = dt.datetime.fromtimestamp(seconds, dt.UTC).astimezone(given.tzinfo)
+        if local.timetuple()[:6] == given.timetuple()[:6] and abbreviation in ("", local.tzname()):
+            readings[seconds] = local
+    if not readings:
         raise _Unclear("doesn't exist in that time zone, because of daylight saving time: add an offset such as +01:00")
-    if len(found) > 1:
-        both = " or ".join(f"'{each}'" for each in found.values())
+    if len(readings) > 1:
+        both = " or ".join(f"'{each}'" for each in readings.values())
         raise _Unclear(f"is ambiguous, because the clocks were set back: give {both}")
-    return found.popitem()[1]
+    return readings.popitem()[1]

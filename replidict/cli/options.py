@@ -120,11 +120,11 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         insecure: bool,
         **rest: Any,
     ) -> None:
-        url = _url_settings(rest.get("node", ""))
-        insecure = insecure or url.get("insecure", False)
-        if (of_url := _protection_in(url)) is not None:
+        url_settings = _url_settings(rest.get("node", ""))
+        insecure = insecure or url_settings.get("insecure", False)
+        if (url_protection := _protection_in(url_settings)) is not None:
             del rest["token_file"]
-            command(protection=of_url, **rest)
+            command(protection=url_protection, **rest)
             return
         token = _token_in_use(rest.pop("token_file")) if "token_file" in rest else None
         if token is not None:
@@ -159,12 +159,12 @@ def _secret(files: tuple[Path, ...]) -> Secret | None:
 
 def _read_secret(file: Path) -> bytes:
     try:
-        given = read_secret(file)
+        secret = read_secret(file)
     except OSError as error:
         raise Failure(f"--secret-file: can't read the secret: {error}", 7) from error
-    if not given:
+    if not secret:
         raise Failure(f"--secret-file: {file} is empty: it must contain the secret that all nodes share", 7)
-    return given
+    return secret
 
 
 def _token_in_use(file: Path | None) -> str | None:
@@ -290,19 +290,22 @@ def directory_in(text: str) -> str:
 
 def nodes_of(option: str) -> list[str] | LocalNode:
     """Return the addresses that the value of `--node` names, or its node on this machine."""
-    url = _url_settings(option)
-    if url.get("path") and url.get("connect"):
+    url_settings = _url_settings(option)
+    if url_settings.get("path") and url_settings.get("connect"):
         raise click.UsageError("--node: give a URL with either a directory or connect=, not both")
-    if url.get("path") or (not url and _is_directory(option)):
+    if url_settings.get("path") or (not url_settings and _is_directory(option)):
         from replidict.cli.local_node import LocalNode
 
-        return LocalNode(url.get("path", option), {name: url[name] for name in OPTION_TYPES if name in url})
-    listed = url.get("connect", option)
-    if "://" in listed:  # it may contain a password, so it is not repeated
+        return LocalNode(
+            url_settings.get("path", option),
+            {name: url_settings[name] for name in OPTION_TYPES if name in url_settings},
+        )
+    addresses = url_settings.get("connect", option)
+    if "://" in addresses:  # it may contain a password, so it is not repeated
         raise click.UsageError(
             "--node: a URL must begin with replidict://. Or give the host and port of the node itself, not of HTTP"
         )
-    return [member_of(each.strip()) for each in listed.split(",") if each.strip()] or [member_of(listed)]
+    return [member_of(each.strip()) for each in addresses.split(",") if each.strip()] or [member_of(addresses)]
 
 
 def _is_directory(text: str) -> bool:

@@ -117,14 +117,19 @@ def errors_as_messages() -> Iterator[None]:
         raise Failure(_with_flags(error), status) from error
     except OSError as error:
         context = click.get_current_context(silent=True)
-        changing = context is not None and _is_changing(context)
-        if error.errno == errno.EPIPE and not changing:  # click exits silently
+        is_changing = context is not None and _is_changing(context)
+        if error.errno == errno.EPIPE and not is_changing:  # click exits silently
             raise
         why = f"{error.filename or 'standard output'}: {error.strerror or error}"
-        lost = error.filename is None and error.errno in (errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        if lost:
+        is_output_lost = error.filename is None and error.errno in (
+            errno.EPIPE,
+            errno.ENOSPC,
+            errno.EDQUOT,
+            errno.EFBIG,
+        )
+        if is_output_lost:
             _discard_output()
-        if lost and changing:
+        if is_output_lost and is_changing:
             raise Failure(f"{why}. The answer is lost, but the command may have been carried out", UNKNOWN) from error
         raise Failure(why) from error
     except KeyboardInterrupt as error:
@@ -167,9 +172,9 @@ def _with_flags(error: Exception) -> str:
     if isinstance(error, NoCredentials):  # the message already names the flags, too
         return message
 
-    def flag(found: re.Match[str]) -> str:
-        argument, value = found.groups()
-        return found[0] if argument is None else _FLAGS[argument] + (" " if value else "")
+    def flag(match: re.Match[str]) -> str:
+        argument, value = match.groups()
+        return match[0] if argument is None else _FLAGS[argument] + (" " if value else "")
 
     return _ARGUMENT.sub(flag, _CALL.sub(r"\1: ", message))
 
@@ -250,11 +255,13 @@ def print_table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table with column names. Columns of numbers are aligned to the right."""
     texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(head, *texts, strict=True)]
-    right = [bool(rows) and all(isinstance(row[column], int | None) for row in rows) for column in range(len(head))]
+    is_numeric = [
+        bool(rows) and all(isinstance(row[column], int | None) for row in rows) for column in range(len(head))
+    ]
     for line in [[name.upper() for name in head], *texts]:
         cells = [
             cell.rjust(width) if to_right else cell.ljust(width)
-            for cell, width, to_right in zip(line, widths, right, strict=True)
+            for cell, width, to_right in zip(line, widths, is_numeric, strict=True)
         ]
         click.echo("  ".join(cells).rstrip())
 

@@ -53,37 +53,39 @@ class ProcessGroup:
     thread, and call `close` at the end."""
 
     def __init__(self) -> None:
-        self._leader = 0
+        self._command_pid = 0
         self._status: int | None = None
         self._deadline = 0.0
         self._stopped_by: int | None = None
-        self._is_gone = False
+        self._is_group_gone = False
         self._spares_daemons = False
         self._has_sent_sigint = False
         self._ended_with_terminal = False
-        self._terminated: set[int] = set()
+        self._terminated_pids: set[int] = set()
         with ExitStack() as stack:
             self._terminal: int | None = None
             with suppress(OSError):  # there is no terminal
                 self._terminal = os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK)
                 stack.callback(os.close, self._terminal)
-            self._has_descendants = adopt_orphans()
+            self._can_list_descendants = adopt_orphans()
             stack.callback(adopt_orphans, False)
             # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
-            self._other_children = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
-            their_orders, orders = os.pipe()
-            self._reports, their_reports = os.pipe()
+            self._other_children = (
+                {each.pid for each in descendants(os.getpid())} if self._can_list_descendants else set()
+            )
+            watchdog_orders, orders = os.pipe()
+            self._reports, watchdog_reports = os.pipe()
             stack.callback(os.close, self._reports)
             self._orders = stack.enter_context(open(orders, "wb", buffering=0))
-            self._watchdog = _start_watchdog(their_orders, their_reports)
+            self._watchdog = _start_watchdog(watchdog_orders, watchdog_reports)
             # If SIGCHLD is ignored, exit statuses are discarded. The watchdog has inherited that for the command.
             stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
             stack.callback(self._end)
             try:
-                watchdog.receive(self._reports)
+                watchdog.receive(self._reports)  # wait until it is ready
             except EOFError:
                 raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
-            self._opened = stack.pop_all()
+            self._cleanup = stack.pop_all()
 
     def start(self, command: Sequence[str], variables: Mapping[str, str], deadline: float) -> None:
         """Start the command as the caller of `replidict` would have, with additional environment variables. `deadline`
@@ -92,7 +94,7 @@ class ProcessGroup:
         words = [os.fsencode(word).hex() for word in (shutil.which(command[0]) or command[0], *command)]
         environment = _given_environment() | {name.encode(): value.encode() for name, value in variables.items()}
         self._order((words, {name.hex(): value.hex() for name, value in environment.items()}, takes_terminal, deadline))
-        while not self._leader:
+        while not self._command_pid:
             self._read_report()
 
     def kill_at(self, deadline: float) -> None:
@@ -104,32 +106,39 @@ class ProcessGroup:
     def send(self, number: int) -> bool:
         """Send a signal to the command's process group. Returns False if it is empty."""
         self._has_sent_sigint |= number == signal.SIGINT
-        if self._leader and not self._is_gone:
-            if kill(-self._leader, number):
+        if self._command_pid and not self._is_group_gone:
+            if kill(-self._command_pid, number):
                 return True
-            self._is_gone = self._status is not None  # from now on, the id may be reused
+            self._is_group_gone = self._status is not None  # from now on, the id may be reused
         return False
 
     def send_to_all(self, number: int, *, daemons: bool = True) -> bool:
         """Send a signal to the command's descendants, in any process group. Without `daemons`, those in other sessions
         are left out. Returns False if nobody got it."""
-        if not self._has_descendants:
+        if not self._can_list_descendants:
             return self.send(number)
-        found = [each for each in self._living() if daemons or each.session == os.getsid(0)]
-        reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
-        others_reached = [kill(each.pid, number) for each in found if each.group != self._leader]
-        return reached or any(others_reached)
+        processes = [each for each in self._living() if daemons or each.session == os.getsid(0)]
+        # A group with only zombies accepts the signal, too, so also look for a living member.
+        group_reached = self.send(number) and any(each.group == self._command_pid for each in processes)
+        others_reached = [kill(each.pid, number) for each in processes if each.group != self._command_pid]
+        return group_reached or any(others_reached)
 
     def terminate(self) -> bool:
         """Send SIGTERM to the command and its descendants. Returns False if nobody got it."""
-        self._terminated = {each.pid for each in self._living()} if self._has_descendants else {self._leader}
+        self._terminated_pids = (
+            {each.pid for each in self._living()} if self._can_list_descendants else {self._command_pid}
+        )
         return self.send_to_all(signal.SIGTERM)
 
     def is_terminating(self) -> bool:
         """Whether any process that `terminate` has signalled is still running."""
-        if not self._terminated:
+        if not self._terminated_pids:
             return False
-        return any(each.pid in self._terminated for each in self._living()) if self._has_descendants else self.send(0)
+        return (
+            any(each.pid in self._terminated_pids for each in self._living())
+            if self._can_list_descendants
+            else self.send(0)
+        )
 
     def _living(self) -> list[Process]:
         root = self._watchdog.pid if self._watchdog.poll() is None else os.getpid()
@@ -157,21 +166,21 @@ class ProcessGroup:
         return self._status
 
     def follow_stop(self, may_continue: Callable[[], bool]) -> None:
-        """If `poll` has found the command stopped, give it the terminal or stop this process too (rules 3 and 4). Then
+        """If `poll` has found the command stopped, give it the terminal or stop this process too. Then
         let the command continue, provided that `may_continue` returns True."""
-        number = self._stopped_by
+        stop_signal = self._stopped_by
         self._stopped_by = None
-        if number is None or number not in (signal.SIGTSTP, *FOR_TERMINAL):
+        if stop_signal is None or stop_signal not in (signal.SIGTSTP, *FOR_TERMINAL):
             return
         had_terminal = self._take_terminal_back()
-        if number == signal.SIGTSTP or not self._is_foreground(os.getpgrp()):
+        if stop_signal == signal.SIGTSTP or not self._is_foreground(os.getpgrp()):
             self.send(signal.SIGSTOP)  # some processes of the group may ignore the first signal
-            handler = signal.signal(number, signal.SIG_DFL)
+            handler = signal.signal(stop_signal, signal.SIG_DFL)
             # If the terminal sent the signal, it was meant for the shell's whole job.
-            os.kill(0 if had_terminal or number in FOR_TERMINAL else os.getpid(), number)
-            signal.signal(number, handler)
-        if (had_terminal or number in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
-            give_terminal(self._leader)
+            os.kill(0 if had_terminal or stop_signal in FOR_TERMINAL else os.getpid(), stop_signal)
+            signal.signal(stop_signal, handler)  # this runs once the shell has continued the job
+        if (had_terminal or stop_signal in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
+            give_terminal(self._command_pid)
         if may_continue():
             self.send(signal.SIGCONT)
 
@@ -181,7 +190,7 @@ class ProcessGroup:
 
     def close(self) -> None:
         """Kill whatever is left of the command, wait until it has ended, and end the watchdog. Idempotent."""
-        self._opened.close()
+        self._cleanup.close()
 
     def _end(self) -> None:
         """Have the watchdog kill what is left of the command. If the watchdog has died, do that here."""
@@ -196,7 +205,7 @@ class ProcessGroup:
             click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
         if self._watchdog.wait() and not self._spares_daemons:  # it has not finished its work
             self.send(signal.SIGKILL)
-            if self._has_descendants:
+            if self._can_list_descendants:
                 kill_descendants(self._other_children)
         self._ended_with_terminal = self._take_terminal_back()
 
@@ -211,10 +220,10 @@ class ProcessGroup:
         except EOFError:
             status = self._watchdog.wait()
             why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
-            raise WatchdogEnded(f"{'was killed' if self._leader else 'was not run'}, because {why}") from None
+            raise WatchdogEnded(f"{'was killed' if self._command_pid else 'was not run'}, because {why}") from None
         match report:
             case "started", int(pid):
-                self._leader = pid
+                self._command_pid = pid
             case "failed", int(number):
                 raise OSError(number, os.strerror(number))
             case "changed", int(status) if os.WIFSTOPPED(status):
@@ -230,7 +239,7 @@ class ProcessGroup:
 
     def _take_terminal_back(self) -> bool:
         """If the command has the terminal, take it back and return True."""
-        if had_terminal := self._leader != 0 and self._is_foreground(self._leader):
+        if had_terminal := self._command_pid != 0 and self._is_foreground(self._command_pid):
             give_terminal(os.getpgrp())
         return had_terminal
 
@@ -258,8 +267,8 @@ def _given_environment() -> dict[bytes, bytes]:
     """Return the environment without the `LC_CTYPE` that Python sets when it starts in the C locale (PEP 538)."""
     environment = {name: value for name, value in os.environb.items() if name}
     with suppress(OSError):  # only Linux keeps the original
-        given = Path("/proc/self/environ").read_bytes().split(b"\0")
+        original = Path("/proc/self/environ").read_bytes().split(b"\0")
         environment.pop(b"LC_CTYPE", None)
-        if locale := next((each for each in given if each.startswith(b"LC_CTYPE=")), None):
+        if locale := next((each for each in original if each.startswith(b"LC_CTYPE=")), None):
             environment[b"LC_CTYPE"] = locale.partition(b"=")[2]
     return environment

@@ -63,10 +63,10 @@ def set_quota(
             )
         used_to_evict = any(each.prefix == prefix and each.evict for each in d.quotas())
         d.set_quota(prefix, max_bytes, evict=evict)
-        found = d.quotas()
-    _print_quotas([each for each in found if each.prefix == prefix], as_json, done=True)
-    if inner := [each for each in found if each.prefix != prefix and each.prefix.startswith(prefix)]:
-        largest = max(inner, key=lambda each: each.used_bytes)
+        all_quotas = d.quotas()
+    _print_quotas([each for each in all_quotas if each.prefix == prefix], as_json, done=True)
+    if nested_quotas := [each for each in all_quotas if each.prefix != prefix and each.prefix.startswith(prefix)]:
+        largest = max(nested_quotas, key=lambda each: each.used_bytes)
         click.echo(
             f"Hint: this doesn't limit keys that have a quota of their own, such as the {size(largest.used_bytes)} "
             f"under {brief(largest.prefix)}. `replidict quota list` shows those quotas",
@@ -110,7 +110,8 @@ def reporting_evictions(
     d: ReplicatedDict[Any, Any], action: str, is_affected: Callable[[str], bool], timeout: float
 ) -> Iterator[None]:
     """Warn of what quotas evict during a `with` block. `is_affected` chooses them by their prefixes."""
-    before = core_of(d).run(quotas.listed, timeout, "", False)  # without a majority, let the write report that
+    linearizable = False  # without a majority, let the write report that
+    before = core_of(d).run(quotas.listed, timeout, "", linearizable)
     try:
         yield
     finally:
@@ -125,5 +126,5 @@ def _print_quotas(found: Sequence[Quota], as_json: bool, **more: bool) -> None:
 
 
 def _row_of(quota: Quota) -> tuple[object, ...]:
-    prefix = shown(quota.prefix, not quota.prefix or " " in quota.prefix)
+    prefix = shown(quota.prefix, as_literal=not quota.prefix or " " in quota.prefix)
     return prefix, size(quota.used_bytes), size(quota.max_bytes), "evict" if quota.evict else "refuse", quota.evicted

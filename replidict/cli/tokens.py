@@ -81,11 +81,11 @@ def update(
             d.update_token(name, **changes)
         except KeyError:
             raise Failure(f"there is no token {name!r}: `replidict token list` shows the names") from None
-        found = [each for each in d.tokens() if each.name == name]
+        updated_tokens = [each for each in d.tokens() if each.name == name]
     if as_json:
-        print_json({"done": True, "tokens": [dataclasses.asdict(each) for each in found]})
+        print_json({"done": True, "tokens": [dataclasses.asdict(each) for each in updated_tokens]})
     else:
-        _print_tokens(found)
+        _print_tokens(updated_tokens)
 
 
 @token_commands.command("list")
@@ -93,23 +93,23 @@ def update(
 @with_client
 def list_tokens(client: Client, as_json: bool) -> None:
     """List the names and prefixes of the tokens."""
-    found = client.request(msg.ListTokensRequest).tokens
+    tokens = client.request(msg.ListTokensRequest).tokens
     if as_json:
-        print_json({"tokens": [dataclasses.asdict(each) for each in found]})
+        print_json({"tokens": [dataclasses.asdict(each) for each in tokens]})
     else:
-        _print_tokens(found)
+        _print_tokens(tokens)
 
 
-def _print_tokens(found: Iterable[TokenInfo]) -> None:
+def _print_tokens(tokens: Iterable[TokenInfo]) -> None:
     rows = [
         (shown(each.name), _listed(each.read), _listed(each.write), None if each.ttl is None else age(each.ttl))
-        for each in found
+        for each in tokens
     ]
     print_table(["name", "read", "write", "expires in"], rows)
 
 
 def _listed(prefixes: tuple[str, ...]) -> str | None:
-    return " ".join(shown(prefix, not prefix or " " in prefix) for prefix in prefixes) or None
+    return " ".join(shown(prefix, as_literal=not prefix or " " in prefix) for prefix in prefixes) or None
 
 
 @token_commands.command()

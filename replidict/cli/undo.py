@@ -77,14 +77,14 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or --prefix. For all keys, give --prefix ''")
     hint_at_prefix(key or prefix, f"--prefix {shlex.quote((key or prefix or '').rstrip('*'))}")
-    wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
+    is_wanted: Callable[[Hashable], bool] = partial(_has_prefix, prefix or "")
     if key is not None:
         try:
-            wanted = {canonical_key_of(read(key, literal_key))}.__contains__
+            is_wanted = {canonical_key_of(read(key, literal_key))}.__contains__
         except TypeError as error:
             raise click.UsageError(f"{key!r} can't be a key: {error}") from None
     with tempfile.TemporaryFile("w+", encoding="utf-8") as lines:
-        listing = _Listing(lines, wanted, key is None, as_json)
+        listing = _Listing(lines, is_wanted, of_keys=key is None, as_json=as_json)
         with progress("Reading") as show:
             gaps = reading(archive, partial(listing.read, progress=show))
         for gap in gaps:
@@ -94,11 +94,11 @@ def history(archive: str, key: str | None, prefix: str | None, literal_key: bool
             advice = "" if key is None or literal_key else ". For all keys that begin with that, use --prefix"
             raise Failure(f"the archive has no version of {what}{advice}")
         listing.print()
-    if (before := listing.last.before) is not None and not as_json:
+    if (revision_before := listing.last.before) is not None and not as_json:
         state = "the state just before the last change"
-        if before != listing.last.revision - 1:
+        if revision_before != listing.last.revision - 1:
             state = "the last state before a restore or a gap. The archive lacks the state just before the last change"
-        click.echo(f"Hint: --at {before} is {state}", err=True)
+        click.echo(f"Hint: --at {revision_before} is {state}", err=True)
 
 
 def _has_prefix(prefix: str, key: Hashable) -> bool:
@@ -120,28 +120,28 @@ class _Listing:
         self._lines.seek(0)
         self._lines.truncate()
         self.last = None
-        found = KeyHistory(self._wanted, self._add, DEFAULT_CODEC)
-        self._decode = partial(value_of, labelled(DEFAULT_CODEC, found.is_fully_labelled).decode)
-        found.read(source, progress)
-        return found.gaps
+        key_history = KeyHistory(self._wanted, self._add, DEFAULT_CODEC)
+        self._decode = partial(value_of, labelled(DEFAULT_CODEC, key_history.is_fully_labelled).decode)
+        key_history.read(source, progress)
+        return key_history.gaps
 
     def _add(self, version: StoredVersion) -> None:
         """Write one change to the temporary file: as the final JSON, or as a row for `_rows`."""
         self.last = version
         key, revision, seconds, kind, data, _ = version
-        detail: object = decode_key(key)
+        key_or_value: object = decode_key(key)
         if not self._of_keys:
-            detail = None if data is None else self._decode(detail, data)
+            key_or_value = None if data is None else self._decode(key_or_value, data)
         if self._as_json:
-            at = None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat()
-            fields = {"revision": revision, "time": at, "kind": kind}
-            line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(detail)})
+            iso_time = None if seconds is None else dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat()
+            fields = {"revision": revision, "time": iso_time, "kind": kind}
+            line = to_json(fields | {"key" if self._of_keys else "value": for_scripts(key_or_value)})
         else:
             text = ""
             if self._of_keys:
-                text = shown(detail)
+                text = shown(key_or_value)
             elif kind == "set":
-                text = shortened(shown(detail))
+                text = shortened(shown(key_or_value))
             line = json.dumps([revision, seconds and local_time(seconds), kind, text])
         print(line, file=self._lines)
 
@@ -228,10 +228,10 @@ def revert(
             core.run(plan.rehearse, timeout)
             if not as_json:
                 _list(plan.differences)
-    words = f"{counts.added:,} added, {counts.changed:,} changed, {counts.deleted:,} deleted"
-    done = "Would revert" if dry_run else "Reverted"
+    summary = f"{counts.added:,} added, {counts.changed:,} changed, {counts.deleted:,} deleted"
+    verb = "Would revert" if dry_run else "Reverted"
     result = {"revision": past.revision, **counts._asdict(), "dry_run": dry_run}
-    print_result(as_json, result, f"{done} to revision {past.revision}: {words}")
+    print_result(as_json, result, f"{verb} to revision {past.revision}: {summary}")
 
 
 @contextmanager
@@ -265,24 +265,26 @@ def _open(archive: str, node: str, timeout: float, protection: Protection) -> Re
     address = None if _source_of_node() is ParameterSource.COMMANDLINE else directory.member_of(path)
     if address is None:
         return connect_without_copy(nodes_of(node), timeout, protection)
-    is_other_exported = _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _names(node, path)
+    env_names_other_node = (
+        _source_of_node() is ParameterSource.ENVIRONMENT and node != address and not _is_this_directory(node, path)
+    )
     try:
         if address == NO_NETWORK:
             d = _open_directory(path, timeout)
         else:
             d = connect_without_copy([address], timeout, protection)
     except ReplidictError:
-        if address == NO_NETWORK or not is_other_exported:
+        if address == NO_NETWORK or not env_names_other_node:
             raise
         return connect_without_copy(nodes_of(node), timeout, protection)
-    if is_other_exported:
+    if env_names_other_node:
         click.echo(
             f"Hint: REPLIDICT_NODE is not used, because {path} has its own node. To use it, pass --node", err=True
         )
     return d
 
 
-def _names(node: str, path: Path) -> bool:
+def _is_this_directory(node: str, path: Path) -> bool:
     """Whether the value of `--node` is this directory, or its URL."""
     with suppress(OSError, ValueError, click.BadParameter):
         return path.samefile(expand_home(directory_in(node)))
@@ -299,19 +301,19 @@ def _open_directory(path: Path, timeout: float) -> ReplicatedDict[Any, Any]:
 
 
 def _list(differences: list[Deviation]) -> None:
-    kinds: dict[str, list[Deviation]] = {"add": [], "change": [], "delete": []}
-    for each in differences:
-        if each.now is None:
-            kinds["add"].append(each)
-        elif each.then is None:
-            kinds["delete"].append(each)
+    by_action: dict[str, list[Deviation]] = {"add": [], "change": [], "delete": []}
+    for deviation in differences:
+        if deviation.now is None:
+            by_action["add"].append(deviation)
+        elif deviation.then is None:
+            by_action["delete"].append(deviation)
         else:
-            kinds["change"].append(each)
-    for kind, found in kinds.items():
-        for each in found[:LISTED]:
-            click.echo(f"{kind:<6}  {shown(decode_key(each.key))}")
-        if len(found) > LISTED:
-            click.echo(f"{kind:<6}  ... and {len(found) - LISTED:,} more")
+            by_action["change"].append(deviation)
+    for action, deviations in by_action.items():
+        for deviation in deviations[:LISTED]:
+            click.echo(f"{action:<6}  {shown(decode_key(deviation.key))}")
+        if len(deviations) > LISTED:
+            click.echo(f"{action:<6}  ... and {len(deviations) - LISTED:,} more")
 
 
 @click.command()
@@ -329,12 +331,12 @@ def restore(archive: str, data: Path, when: When, address: str | None, as_json: 
     check_is_file(archive)
     check_is_local(data, "DATA")
     warn_of_remote_directory(data)
-    own = NO_NETWORK if address is None else member_of(address)
+    node_address = NO_NETWORK if address is None else member_of(address)
     with progress("Restoring") as show:
-        restored = restoring.restore(archive, data, own, when, DEFAULT_CODEC, show)
+        restored = restoring.restore(archive, data, node_address, when, DEFAULT_CODEC, show)
     result = {"done": True, "path": str(data), "address": address}
-    target = f"{data.absolute()}, {describe_address(own)}"
+    target = f"{data.absolute()}, {describe_address(node_address)}"
     _print_choice(restored.source, when, restored.description, target)
-    if when is None and (uploaded := noted_archive(expand_home(archive))):
-        click.echo(f"Hint: its cluster's archive may be newer: `replidict inspect {for_shell(uploaded)}`", err=True)
+    if when is None and (archive_url := noted_archive(expand_home(archive))):
+        click.echo(f"Hint: its cluster's archive may be newer: `replidict inspect {for_shell(archive_url)}`", err=True)
     print_result(as_json, result, f"{data} is the first node of a new cluster.")

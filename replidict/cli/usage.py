@@ -37,46 +37,48 @@ def usage(prefix: str, as_json: bool, node: str, timeout: float, protection: Pro
     hint_at_prefix(prefix, shown(prefix.rstrip("*")) or "no prefix")
     with connect_without_copy(nodes_of(node), timeout, protection) as d:
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as unreadable:
-            found = d.usage(prefix)
+            groups = d.usage(prefix)
         for warning in unreadable:
             click.echo(f"Warning: {printable(str(warning.message))}", err=True)
         quotas = fullest_quotas(d, timeout)
         if d.status().leader is None:
             click.echo("Hint: this node has no leader now, so these sizes may be out of date", err=True)
     if as_json:
-        print_json({"usage": [*map(asdict, found)]})
+        print_json({"usage": [*map(asdict, groups)]})
         return
-    total = sum(each.used_bytes for each in found)
-    partial = prefix if len(found) > 1 else None  # this row lacks the keys of the other rows
+    total = sum(each.used_bytes for each in groups)
+    catch_all_prefix = prefix if len(groups) > 1 else None  # this row lacks the keys of the other rows
     rows = [
         (
-            _named(each.prefix) + (" (other keys)" if each.prefix == partial else ""),
+            _named(each.prefix) + (" (other keys)" if each.prefix == catch_all_prefix else ""),
             each.keys,
             size(each.used_bytes),
             f"{each.used_bytes / total:.0%}",
-            _limit(quotas, each.prefix, is_whole=each.prefix != partial),
+            _limit(quotas, each.prefix, is_whole=each.prefix != catch_all_prefix),
         )
-        for each in found[:ROWS_MAX]
+        for each in groups[:ROWS_MAX]
     ]
     print_table(["prefix", "keys", "size", "share", "quota"], rows)
-    if rest := found[ROWS_MAX:]:
-        keys = sum(each.keys for each in rest)
-        used = sum(each.used_bytes for each in rest)
-        click.echo(f"and {len(rest):,} more, with {counted(keys, 'key')} and {size(used)}: --json lists them all")
+    if hidden_groups := groups[ROWS_MAX:]:
+        keys = sum(each.keys for each in hidden_groups)
+        used = sum(each.used_bytes for each in hidden_groups)
+        click.echo(
+            f"and {len(hidden_groups):,} more, with {counted(keys, 'key')} and {size(used)}: --json lists them all"
+        )
 
 
 def _named(prefix: str) -> str:
-    return shortened(shown(prefix, not prefix or " " in prefix), 80)
+    return shortened(shown(prefix, as_literal=not prefix or " " in prefix), 80)
 
 
 def _limit(quotas: list[Quota], prefix: str, is_whole: bool) -> str:
     """Describe the quota of a row. One that also covers other keys is only named, because its size would mislead."""
     covering = [each for each in quotas if prefix.startswith(each.prefix)]
     if not covering:
-        inner = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]
-        if len(inner) > 1:
-            return f"on {len(inner):,} longer prefixes"
-        return f"on {_named(inner[0])}" if inner else "-"
+        longer_prefixes = [each.prefix for each in quotas if is_whole and each.prefix.startswith(prefix)]
+        if len(longer_prefixes) > 1:
+            return f"on {len(longer_prefixes):,} longer prefixes"
+        return f"on {_named(longer_prefixes[0])}" if longer_prefixes else "-"
     quota = max(covering, key=lambda each: len(each.prefix))
     if quota.prefix != prefix or not is_whole:
         return f"under {_named(quota.prefix)}"
@@ -96,25 +98,25 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
     If a member can't be asked, a warning says so, and --json has it under "missing". This command needs the cluster's
     secret or a certificate.
     """
-    with connect() as first:
-        status = first.request(msg.GetStatusRequest).status
+    with connect() as first_client:
+        status = first_client.request(msg.GetStatusRequest).status
 
         def ask(address: str) -> list[ProgramInfo]:
-            if address == first.node_address:
-                return first.request(msg.ListProgramsRequest).programs
+            if address == first_client.node_address:
+                return first_client.request(msg.ListProgramsRequest).programs
             with connect(address) as client:
-                if client.cluster_id != first.cluster_id or client.node_address != address:
+                if client.cluster_id != first_client.cluster_id or client.node_address != address:
                     raise UnreachableError(f"from here, {address} leads to another node")
                 return client.request(msg.ListProgramsRequest).programs
 
-        addresses = [first.node_address, *status.peers]
+        addresses = [first_client.node_address, *status.peers]
         with ThreadPoolExecutor(len(addresses)) as pool:
             answers = {address: pool.submit(ask, address) for address in addresses}
-    found: list[ProgramInfo] = []
+    programs: list[ProgramInfo] = []
     missing = []
     for address, answer in answers.items():
         try:
-            found += answer.result()
+            programs += answer.result()
         except AccessDenied:
             raise
         except ReplidictError as error:
@@ -122,11 +124,11 @@ def clients(connect: Callable[..., Client], as_json: bool) -> None:
             click.echo(printable(f"Warning: the programs of {address} are missing: {error}", 1000), err=True)
     if len(missing) == len(addresses):
         raise Failure("no member has listed its programs")
-    found = busiest_first(found)
+    programs = busiest_first(programs)
     if as_json:
-        print_json({"clients": [*map(dataclasses.asdict, found)], "missing": missing})
+        print_json({"clients": [*map(dataclasses.asdict, programs)], "missing": missing})
         return
-    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in found]
+    rows = [(shown(each.name), each.node, each.release, _access(each), each.reads, each.writes) for each in programs]
     print_table(["program", "node", "release", "access", "reads", "writes"], rows)
 
 

@@ -78,10 +78,10 @@ def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
             is_alive = fields[0] != b"Z" or int(fields[17]) > 1  # a zombie's other threads may still be running
             if pid not in spared:
                 children.setdefault(int(fields[1]), []).append(Process(pid, int(fields[2]), int(fields[3]), is_alive))
-    found = children.pop(root, [])
-    for process in found:
-        found.extend(children.pop(process.pid, ()))
-    return found
+    processes = children.pop(root, [])
+    for process in processes:  # the list grows during the loop, by one generation after the other
+        processes.extend(children.pop(process.pid, ()))
+    return processes
 
 
 def kill(pid: int, number: int) -> bool:
@@ -98,14 +98,14 @@ def kill_descendants(spared: Collection[int] = ()) -> None:
 
     A process that forks and exits during a round can't hide its child: it stays a zombie, and causes another round."""
     pause = 0.001
-    while found := descendants(os.getpid(), spared):
-        for process in found:
+    while processes := descendants(os.getpid(), spared):
+        for process in processes:
             if process.group == process.pid:
                 kill(-process.pid, signal.SIGKILL)  # also reaches its members that were forked after the listing
             kill(process.pid, signal.SIGKILL)
         time.sleep(pause)
         pause = min(2 * pause, 0.1)
-        for process in found:
+        for process in processes:
             with suppress(ChildProcessError):
                 os.waitpid(process.pid, os.WNOHANG)
 
@@ -143,43 +143,44 @@ def _execute(path: bytes, command: list[bytes], environment: dict[bytes, bytes])
         raise
 
 
-def _watch(orders: int, reports: int, woken: int, command: int, deadline: float, parent: int) -> None:
+def _watch(orders: int, reports: int, wakeup_pipe: int, command_pid: int, deadline: float, parent: int) -> None:
     """Report what becomes of the command. Returns when it is time to kill."""
     with suppress(EOFError), selectors.DefaultSelector() as selector:
-        for pipe in orders, woken:
+        for pipe in orders, wakeup_pipe:
             selector.register(pipe, selectors.EVENT_READ)
         while True:
             with suppress(ChildProcessError):
                 while (changed := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
-                    if changed[0] == command:
-                        send(reports, ("changed", changed[1]))
+                    pid, status = changed
+                    if pid == command_pid:
+                        send(reports, ("changed", status))
                         kill(parent, signal.SIGCHLD)  # wakes its loop
-            left = deadline - time.clock_gettime(CLOCK)
+            seconds_left = deadline - time.clock_gettime(CLOCK)
             # Wake up every second, because this timeout doesn't count the time for which the machine is suspended.
-            readable = [key.fd for key, _ in selector.select(min(left, 1))]
-            if woken in readable:
-                os.read(woken, 4096)
+            readable = [key.fd for key, _ in selector.select(min(seconds_left, 1))]
+            if wakeup_pipe in readable:
+                os.read(wakeup_pipe, 4096)
             if orders in readable:
-                later = receive(orders)
-                assert isinstance(later, float)
-                deadline = later
-            elif left <= 0:
+                new_deadline = receive(orders)
+                assert isinstance(new_deadline, float)
+                deadline = new_deadline
+            elif seconds_left <= 0:
                 return
 
 
 def main(orders: int, reports: int) -> None:
     """Run the watchdog. It has inherited the descriptors, the signal mask and the ignored signals for the command."""
-    mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
+    original_mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
     ignored = {number for number in (signal.SIGINT, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
     parent = os.getppid()
-    has_descendants = adopt_orphans()
+    can_list_descendants = adopt_orphans()
     for pipe in orders, reports:
         os.set_inheritable(pipe, False)
-    woken, wake = os.pipe()
+    wakeup_reader, wakeup_writer = os.pipe()
     lifeline = os.pipe()
-    os.set_blocking(wake, False)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
+    os.set_blocking(wakeup_writer, False)
+    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the wakeup pipe
     send(reports, ("ready", 0))
     try:
         order = receive(orders)
@@ -199,7 +200,7 @@ def main(orders: int, reports: int) -> None:
                 give_terminal(os.getpid())
             for number in signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ:  # the ones that were changed
                 signal.signal(number, signal.SIG_IGN if number in ignored else signal.SIG_DFL)
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            signal.pthread_sigmask(signal.SIG_SETMASK, original_mask)
             while time.clock_gettime(CLOCK) >= deadline:  # too late to start: the watchdog is about to kill this child
                 signal.pause()
             _execute(path, command, environment)
@@ -208,9 +209,9 @@ def main(orders: int, reports: int) -> None:
         finally:
             os._exit(127)
     try:
-        _watch(orders, reports, woken, pid, deadline, parent)
+        _watch(orders, reports, wakeup_reader, pid, deadline, parent)
     finally:
-        if has_descendants:
+        if can_list_descendants:
             kill_descendants()
         else:
             with suppress(OSError):  # the command may not have made its group yet

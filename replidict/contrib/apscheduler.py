@@ -135,12 +135,14 @@ class ReplidictJobStore(BaseJobStore):
         **arguments: Any,
     ) -> None:
         super().__init__()
-        own = {"prefix": prefix, "pickle": pickle, "leader": leader, "ttl": ttl}
-        given, arguments = dict_and_settings(ReplidictJobStore, d, arguments.pop("path", None), **own, **arguments)
-        prefix, pickle, leader, ttl = map(arguments.pop, own)
+        store_settings = {"prefix": prefix, "pickle": pickle, "leader": leader, "ttl": ttl}
+        given_dict, arguments = dict_and_settings(
+            ReplidictJobStore, d, arguments.pop("path", None), **store_settings, **arguments
+        )
+        prefix, pickle, leader, ttl = map(arguments.pop, store_settings)
         if arguments["path"] is None:
             del arguments["path"]
-        if (given is None) != bool(arguments):
+        if (given_dict is None) != bool(arguments):
             raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix = prefix
         self._pickle = pickle_of(pickle)
@@ -148,7 +150,9 @@ class ReplidictJobStore(BaseJobStore):
         self._ttl = ttl
         self._arguments = arguments and {"copy": [prefix], **with_files(arguments)}
         # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
-        self._d: ReplicatedDict[str, Any] = open_dict(**self._arguments) if arguments else getattr(given, "sync", given)
+        self._d: ReplicatedDict[str, Any] = (
+            open_dict(**self._arguments) if arguments else getattr(given_dict, "sync", given_dict)
+        )
         if not isinstance(self._d, ReplicatedDict):
             raise TypeError(f"{d!r} is not a ReplicatedDict: give one, or the arguments to open one: path=...")
         self._open = True
@@ -165,10 +169,10 @@ class ReplidictJobStore(BaseJobStore):
         which it was due. The scheduler's lock protects this dict."""
         self._looked_up: tuple[Job, BaseTrigger, dt.datetime | None] | None = None
         """The job that `lookup_job` returned last, with its trigger and next run time as of that call."""
-        self._unstored: dict[str, tuple[dt.datetime, dt.datetime | None]] = {}
+        self._unstored_times: dict[str, tuple[dt.datetime, dt.datetime | None]] = {}
         """The jobs that have run, but whose next run time could not be stored (rule 3). Maps the id of each job to the
         time at which it was due and its next run time."""
-        self._lost: dict[str, str] = {}
+        self._unrestorable: dict[str, str] = {}
         """The jobs that can't be restored here. Maps the key of each job to the error that was logged (rule 5)."""
 
     # -- start and shutdown -------------------------------------------------------------------------------------------
@@ -196,7 +200,7 @@ class ReplidictJobStore(BaseJobStore):
             self._follow_scheduler()
 
     def _follow_scheduler(self, event: object = None) -> None:
-        """Become a candidate if the scheduler is running, and otherwise give up the leadership (rule 1)."""
+        """Become a candidate if the scheduler is running, and otherwise give up the leadership."""
         # The scheduler holds this lock from finding a due job until it has stored the job's next run time. If another
         # scheduler took over in between, it would run the job again.
         with self._scheduler._jobstores_lock:
@@ -292,13 +296,13 @@ class ReplidictJobStore(BaseJobStore):
         if not self._leads():
             return []
         self._d.barrier()  # run jobs only while a majority can be reached
-        for job_id, (due, then) in list(self._unstored.items()):
-            self._advance(job_id, due, then)
-            del self._unstored[job_id]
-        found = self._stored_jobs()
-        if self._correct_times(found):
-            found = self._stored_jobs()
-        jobs = list(self._jobs(found, now))
+        for job_id, (due, next_run) in list(self._unstored_times.items()):
+            self._advance(job_id, due, next_run)
+            del self._unstored_times[job_id]
+        stored_jobs = self._stored_jobs()
+        if self._correct_times(stored_jobs):
+            stored_jobs = self._stored_jobs()
+        jobs = list(self._jobs(stored_jobs, now))
         self._due = {job.id: (job, job.next_run_time) for job in jobs if job.next_run_time is not None}
         return jobs
 
@@ -308,12 +312,12 @@ class ReplidictJobStore(BaseJobStore):
             return None
         try:
             self._d.barrier()  # to see the jobs that other processes have just added
-            at = next((job.next_run_time for job in self._jobs(self._stored_jobs())), None)
+            next_run = next((job.next_run_time for job in self._jobs(self._stored_jobs())), None)
         except ReplidictError:  # it would kill the scheduler's thread, so leave it to `get_due_jobs`
             return dt.datetime.now(dt.UTC) + RETRY
-        latest = dt.datetime.now(dt.UTC) + RETRY_LOST
+        retry_at = dt.datetime.now(dt.UTC) + RETRY_LOST
         is_clock_unset = time.time() < wall_times.EARLIEST  # the scheduler would sleep for decades
-        return min(at or latest, latest) if self._lost or is_clock_unset else at
+        return min(next_run or retry_at, retry_at) if self._unrestorable or is_clock_unset else next_run
 
     @override
     def get_all_jobs(self) -> list[Job]:
@@ -331,26 +335,26 @@ class ReplidictJobStore(BaseJobStore):
 
     def _stored_jobs(self) -> list[_Listed]:
         """Return the jobs that can be decoded, sorted by their next run time, with paused jobs last."""
-        last = dt.datetime.max.replace(tzinfo=dt.UTC)
-        found = []
+        never = dt.datetime.max.replace(tzinfo=dt.UTC)
+        stored_jobs = []
         keys = self._keys()
-        for key in self._lost.keys() - keys:  # these jobs have been removed
-            self._lost.pop(key, None)
+        for key in self._unrestorable.keys() - keys:  # these jobs have been removed
+            self._unrestorable.pop(key, None)
         for key in keys:
             with self._skipping_unrestorable(key):
                 stored = self._d.get(key)
                 if stored is not None:
-                    found.append((stored["next_run_time"] or last, key, stored))
-        return sorted(found, key=lambda each: each[0])
+                    stored_jobs.append((stored["next_run_time"] or never, key, stored))
+        return sorted(stored_jobs, key=lambda each: each[0])
 
-    def _jobs(self, found: list[_Listed], until: dt.datetime | None = None) -> Iterator[Job]:
+    def _jobs(self, stored_jobs: list[_Listed], until: dt.datetime | None = None) -> Iterator[Job]:
         """Yield those of these jobs that can be restored. With `until`, yield only the jobs that are due by then."""
-        for at, key, stored in found:
-            if until is not None and at > until:
+        for next_run, key, stored in stored_jobs:
+            if until is not None and next_run > until:
                 return
             with self._skipping_unrestorable(key):
                 job = self._restored(key, stored)
-                self._lost.pop(key, None)
+                self._unrestorable.pop(key, None)
                 yield job
 
     def _keys(self) -> list[str]:
@@ -360,15 +364,15 @@ class ReplidictJobStore(BaseJobStore):
 
     @contextmanager
     def _skipping_unrestorable(self, key: str) -> Iterator[None]:
-        """Skip a job that can't be restored, and log the error once (rule 5)."""
+        """Skip a job that can't be restored, and log the error once."""
         try:
             yield
         except Exception as error:
             reraise_signal()
             if isinstance(error, ReplidictError) and not isinstance(error, DecodingError):
                 raise  # the dict can't be read
-            if self._lost.get(key) != str(error):
-                self._lost[key] = str(error)
+            if self._unrestorable.get(key) != str(error):
+                self._unrestorable[key] = str(error)
                 self._logger.exception('Unable to restore job "%s" here -- leaving it', key)
 
     def _restored(self, key: str, stored: Stored) -> Job:
@@ -394,19 +398,19 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def update_job(self, job: Job) -> None:
-        running, due = self._due.pop(job.id, (None, None))
-        if running is job and due is not None:
-            self._has_run(job.id, due, job.next_run_time)
+        due_job, due = self._due.pop(job.id, (None, None))
+        if due_job is job and due is not None:  # the scheduler has just run it
+            self._note_run(job.id, due, job.next_run_time)
             return
         key = self._key(job.id)
         # APScheduler updates a job right after looking it up. If the update leaves the schedule unchanged, keep the
         # stored next run time, because a scheduler may have run the job in the meantime.
-        same_time = self._looked_up == (job, job.trigger, job.next_run_time)
+        is_schedule_unchanged = self._looked_up == (job, job.trigger, job.next_run_time)
 
         def write(t: Transaction[str, Any]) -> None:
             if key not in t:
                 raise JobLookupError(job.id)
-            kept_times = {part: value for part, value in t[key].items() if same_time and part in _TIMES}
+            kept_times = {part: value for part, value in t[key].items() if is_schedule_unchanged and part in _TIMES}
             t[key] = stored | kept_times
 
         with _explaining_encoding_errors(job, self._pickle):
@@ -417,7 +421,7 @@ class ReplidictJobStore(BaseJobStore):
     def remove_job(self, job_id: str) -> None:
         _, due = self._due.pop(job_id, (None, None))
         if due is not None:
-            self._has_run(job_id, due, None)
+            self._note_run(job_id, due, None)
         elif not self._d.delete(self._key(job_id)):
             raise JobLookupError(job_id)
 
@@ -425,13 +429,13 @@ class ReplidictJobStore(BaseJobStore):
     def remove_all_jobs(self) -> None:
         self._d.delete_many(Lookup(self._d, linearizable=True, timeout=None).to_clear(self._prefix, own=self._prefix))
 
-    def _has_run(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
-        """Called when a job that was due at `due` has run. Stores `then` as its next run time, or removes the job if
-        `then` is None. If that fails, `get_due_jobs` retries later (rules 3 and 4)."""
+    def _note_run(self, job_id: str, due: dt.datetime, next_run: dt.datetime | None) -> None:
+        """Called when a job that was due at `due` has run. Stores `next_run` as its next run time, or removes the job
+        if that is None. If that fails, `get_due_jobs` retries later."""
         try:
-            self._advance(job_id, due, then)
+            self._advance(job_id, due, next_run)
         except ReplidictError as error:
-            self._unstored[job_id] = due, then
+            self._unstored_times[job_id] = due, next_run
             self._logger.error(
                 'Job "%s" has run, but its next run time could not be stored. Until it is, this scheduler runs no more '
                 "jobs from this store. If another scheduler takes over, it may run the job again: %s",
@@ -439,40 +443,41 @@ class ReplidictJobStore(BaseJobStore):
                 error,
             )
 
-    def _correct_times(self, found: list[_Listed]) -> bool:
-        """Replace the next run times that come from a wrong clock (rule 8). Returns whether there were any."""
+    def _correct_times(self, stored_jobs: list[_Listed]) -> bool:
+        """Replace the next run times that come from a wrong clock. Returns whether there were any."""
         now = time.time()
-        wrong = [
+        misdated = [
             (key, stored)
-            for _, key, stored in found
+            for _, key, stored in stored_jobs
             if stored["next_run_time"]
             and wall_times.is_impossible(stored.get("stored_at", now), now, wall_times.SCHEDULE_TOLERANCE)
         ]
-        for key, stored in wrong:
+        for key, stored in misdated:
             job = None
             with self._skipping_unrestorable(key):
                 job = self._restored(key, stored)
             if job is not None:
-                then = _corrected(job.trigger, stored["next_run_time"], stored["stored_at"], now)
-                self._advance(job.id, stored["next_run_time"], then)
+                next_run = _corrected(job.trigger, stored["next_run_time"], stored["stored_at"], now)
+                self._advance(job.id, stored["next_run_time"], next_run)
                 self._logger.warning(
                     'Job "%s" was scheduled for %s by a clock that differs from this one. Its next run is at %s',
-                    job.id, stored["next_run_time"], then,
+                    job.id, stored["next_run_time"], next_run,
                 )  # fmt: skip
-        return bool(wrong)
+        return bool(misdated)
 
-    def _advance(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
-        """Change a job's next run time from `due` to `then`, or remove the job if `then` is None (rule 2)."""
+    def _advance(self, job_id: str, due: dt.datetime, next_run: dt.datetime | None) -> None:
+        """Change a job's next run time from `due` to `next_run`, or remove the job if that is None. Does nothing if
+        another process has changed the time meanwhile."""
         key = self._key(job_id)
 
         def advance(t: Transaction[str, Any]) -> None:
             stored = t.get(key)
             if stored is None or stored["next_run_time"] != due:
                 return
-            if then is None:
+            if next_run is None:
                 del t[key]
             else:
-                t[key] = stored | _times(then)
+                t[key] = stored | _times(next_run)
 
         with suppress(DecodingError):  # another process has changed the job since this one restored it
             self._d.transact(advance)
@@ -490,20 +495,23 @@ def _times(next_run_time: dt.datetime | None) -> Stored:
 
 
 def _corrected(trigger: BaseTrigger, planned: dt.datetime, stored_at: float, now: float) -> dt.datetime:
-    """Return the next run time of a job that was stored under a wrong clock. A time that the program has chosen stays:
-    no run is put off, unless it is from 1970, and no job that was put off is brought forward."""
+    """Return the next run time of a job that was stored under a wrong clock.
+
+    A time from a clock that was not set is computed again. A time beyond the trigger's next two runs stays, because the
+    program must have postponed the job. Any other time is only ever moved earlier.
+    """
     present = dt.datetime.fromtimestamp(now, dt.UTC)
     if wall_times.is_unset(planned.timestamp(), now):
         return trigger.get_next_fire_time(None, present) or planned
-    first = trigger.get_next_fire_time(None, dt.datetime.fromtimestamp(stored_at, dt.UTC))
-    second = first and trigger.get_next_fire_time(first, first)
-    if second is not None and planned > second:
+    first_run = trigger.get_next_fire_time(None, dt.datetime.fromtimestamp(stored_at, dt.UTC))
+    second_run = first_run and trigger.get_next_fire_time(first_run, first_run)
+    if second_run is not None and planned > second_run:
         return planned
     # By default, an interval trigger starts one interval after it was made, so its start may be wrong as well.
-    restarts = (
+    has_wrong_start = (
         isinstance(trigger, IntervalTrigger) and now < (trigger.start_date - trigger.interval).timestamp() <= stored_at
     )
-    return min(planned, trigger.get_next_fire_time(present if restarts else None, present) or planned)
+    return min(planned, trigger.get_next_fire_time(present if has_wrong_start else None, present) or planned)
 
 
 # -- jobs as plain values ----------------------------------------------------------------------------------------------

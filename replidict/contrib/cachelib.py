@@ -98,9 +98,14 @@ class ReplidictCache(BaseCache):
         ignore_delete_many_errors: bool = True,
         **arguments: Any,
     ) -> None:
-        own = {"prefix": prefix, "pickle": pickle, "linearizable": linearizable, "default_timeout": default_timeout}
-        d, settings = dict_and_settings(ReplidictCache, d, path, max_bytes=max_bytes, **own, **arguments)
-        self._prefix, pickle, linearizable, default_timeout = map(settings.pop, own)
+        cache_settings = {
+            "prefix": prefix,
+            "pickle": pickle,
+            "linearizable": linearizable,
+            "default_timeout": default_timeout,
+        }
+        d, settings = dict_and_settings(ReplidictCache, d, path, max_bytes=max_bytes, **cache_settings, **arguments)
+        self._prefix, pickle, linearizable, default_timeout = map(settings.pop, cache_settings)
         self._max_bytes = max_bytes_of(settings.pop("max_bytes"))
         if self._max_bytes and not self._prefix:
             raise ValueError("max_bytes needs a prefix such as 'pages/', so that it evicts no other keys")
@@ -111,14 +116,14 @@ class ReplidictCache(BaseCache):
             self.serializer = RedisSerializer()
 
     @property
-    def _own(self) -> str:
+    def _entry_prefix(self) -> str:
         """The prefix of the entries that this cache reads and writes. Each serializer has its own."""
         kind = "plain" if self.serializer is None else type(self.serializer).__name__
         return f"{self._prefix}{kind}/"
 
     def _key(self, key: str) -> str:
         """Convert a cache key to the key that is used in the dict."""
-        return fitted(self._opener(), self._own, f"{key}")
+        return fitted(self._opener(), self._entry_prefix, f"{key}")
 
     def _ttl(self, timeout: int | timedelta | None) -> float | None:
         """Convert a timeout. In cachelib, 0 means never, and a negative timeout has already expired."""
@@ -137,16 +142,16 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def get_many(self, *keys: str) -> list[Any]:
-        made = [self._key(key) for key in keys]
-        seen = self._entries.read(made, self._linearizable)
-        with self._refusing():
-            return [self._value(seen.get(key)) for key in made]
+        dict_keys = [self._key(key) for key in keys]
+        entries = self._entries.read(dict_keys, self._linearizable)
+        with self._errors_without_keys():
+            return [self._value(entries.get(key)) for key in dict_keys]
 
     @override
     @guarded
     def has(self, key: str) -> bool:
-        made = self._key(key)
-        return made in self._entries.read([made], self._linearizable)
+        dict_key = self._key(key)
+        return dict_key in self._entries.read([dict_key], self._linearizable)
 
     def _value(self, stored: Any) -> Any:
         if self.serializer is None or stored is None or type(stored) is int:
@@ -163,13 +168,17 @@ class ReplidictCache(BaseCache):
     @guarded
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
         self._ensure_quota(mapping)
-        keys = {self._key(key): key for key in mapping}
-        values = {made: mapping[key] for made, key in keys.items()}
-        sessions = {made for made, key in keys.items() if _is_session(key)}
+        cache_keys = {self._key(key): key for key in mapping}
+        values = {dict_key: mapping[key] for dict_key, key in cache_keys.items()}
+        sessions = {dict_key for dict_key, key in cache_keys.items() if _is_session(key)}
         ttl = self._ttl(timeout)
-        with self._refusing():
+        with self._errors_without_keys():
             failed = replace_entries(
-                self._entries, values, lambda made, value: self._prepared(keys[made], value), ttl, sessions
+                self._entries,
+                values,
+                lambda dict_key, value: self._prepared(cache_keys[dict_key], value),
+                ttl,
+                sessions,
             )
         return [key for key in mapping if self._key(key) not in failed] if failed else list(mapping)
 
@@ -177,7 +186,7 @@ class ReplidictCache(BaseCache):
     @guarded
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         self._ensure_quota([key])
-        with self._refusing():
+        with self._errors_without_keys():
             try:
                 return self._entries.add(self._key(key), self._prepared(key, value), self._ttl(timeout))
             except ReplidictError as error:
@@ -188,10 +197,10 @@ class ReplidictCache(BaseCache):
         """Apply `max_bytes` before these keys are written."""
         if self._max_bytes:
             if any(map(_is_session, keys)):
-                warn_of_sessions(self._opener(), self._prefix, self._own)
+                warn_of_sessions(self._opener(), self._prefix, self._entry_prefix)
             if self._prefix == _DEFAULT_PREFIX:
-                warn_of_sharing(self._opener(), self._prefix, self._own)
-            ensure_quota(self._opener(), self._own, self._max_bytes, within=self._prefix)
+                warn_of_sharing(self._opener(), self._prefix, self._entry_prefix)
+            ensure_quota(self._opener(), self._entry_prefix, self._max_bytes, within=self._prefix)
 
     def _prepared(self, key: str, value: Any) -> Any:
         if self.serializer is None and _is_session(key):
@@ -206,7 +215,7 @@ class ReplidictCache(BaseCache):
             raise EncodingError(f"{type(self.serializer).__name__} can't encode {type(value).__name__}")
         return dumped
 
-    def _refusing(self) -> ErrorsWithoutKeys:
+    def _errors_without_keys(self) -> ErrorsWithoutKeys:
         return ErrorsWithoutKeys("ReplidictCache(..., pickle=True)" if self.serializer is None else "")
 
     @override
@@ -242,7 +251,7 @@ class ReplidictCache(BaseCache):
     def clear(self) -> bool:
         """Remove all keys with this cache's prefix, whatever serializer they were stored with. Raises
         `AccessDenied` if a token doesn't allow that for this cache's own entries."""
-        self._entries.clear(self._prefix, self._own)
+        self._entries.clear(self._prefix, self._entry_prefix)
         return True
 
 

@@ -50,7 +50,7 @@ def drop_or_raise(error: ReplidictError, is_session: bool) -> None:
 
 
 def storable(d: ReplicatedDict[str, Any], value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return a session, or a part of it, in types that the dict stores (rule 4). `convert` does what the framework's
+    """Return a session, or a part of it, in types that the dict stores. `convert` does what the framework's
     serializer does to a value, or raises `TypeError`. Such a value is left as it is, and the dict's error names it."""
     if can_encode(d, value):
         return value

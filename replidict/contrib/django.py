@@ -135,10 +135,10 @@ class ReplidictCache(BaseCache):
         except (TypeError, ValueError) as error:
             raise self._misconfigured(error) from error
         self._opener = Opener(self._source, prefixes_of(self._chosen_prefix or self._prefix))
-        self._refusing = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
+        self._errors_without_keys = ErrorsWithoutKeys("" if self._pickles else 'OPTIONS = {"pickle": True}')
         # There is no limit unless the settings contain one: Django's default of 300 entries would evict sessions that
         # are in use.
-        self._limited = "max_entries" in params or options.get("MAX_ENTRIES") is not None
+        self._has_max_entries = "max_entries" in params or options.get("MAX_ENTRIES") is not None
 
     @property
     def _dict(self) -> ReplicatedDict[str, Any]:
@@ -170,13 +170,14 @@ class ReplidictCache(BaseCache):
         name = self.make_key(key, version=version)
         if not _is_session(key):  # Django's warning would show the session id
             self.validate_key(name)
-        made = fitted(self._dict, self._prefix, name)
-        if self._limited and not made.endswith(name):
-            return self._own + digest(name)  # `MAX_ENTRIES` counts only keys that still begin with `KEY_PREFIX`
-        return made
+        dict_key = fitted(self._dict, self._prefix, name)
+        if self._has_max_entries and not dict_key.endswith(name):
+            # The name was too long, and was hashed. Keep `KEY_PREFIX`, because `MAX_ENTRIES` counts only such keys.
+            return self._alias_prefix + digest(name)
+        return dict_key
 
     @property
-    def _own(self) -> str:
+    def _alias_prefix(self) -> str:
         """What all of this alias's keys in the dict begin with."""
         if self.key_func is default_key_func:
             return f"{self._prefix}{self.key_prefix}:"
@@ -198,8 +199,8 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        made = self.make_and_validate_key(key, version)
-        return self._value(self._entries.read([made], self._linearizable), made, default)
+        dict_key = self.make_and_validate_key(key, version)
+        return self._value(self._entries.read([dict_key], self._linearizable), dict_key, default)
 
     @override
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -207,9 +208,11 @@ class ReplidictCache(BaseCache):
 
     @guarded
     def _get_many(self, keys: list[Any], version: int | None) -> dict[Any, Any]:
-        made = {key: self.make_and_validate_key(key, version) for key in keys}
-        seen = self._entries.read(made.values(), self._linearizable)
-        return {key: value for key in made if (value := self._value(seen, made[key], _ABSENT)) is not _ABSENT}
+        dict_keys = {key: self.make_and_validate_key(key, version) for key in keys}
+        entries = self._entries.read(dict_keys.values(), self._linearizable)
+        return {
+            key: value for key in dict_keys if (value := self._value(entries, dict_keys[key], _ABSENT)) is not _ABSENT
+        }
 
     @override
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -218,15 +221,15 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        made = self.make_and_validate_key(key, version)
-        return made in self._entries.read([made], self._linearizable)
+        dict_key = self.make_and_validate_key(key, version)
+        return dict_key in self._entries.read([dict_key], self._linearizable)
 
-    def _value(self, seen: EntriesRead, made: str, default: Any) -> Any:
-        with self._refusing:
-            found = seen.get(made, _ABSENT)
-        if found is _ABSENT:
+    def _value(self, entries: EntriesRead, dict_key: str, default: Any) -> Any:
+        with self._errors_without_keys:
+            stored = entries.get(dict_key, _ABSENT)
+        if stored is _ABSENT:
             return default
-        return found if self._pickles is None else self._pickles.loads(found)
+        return stored if self._pickles is None else self._pickles.loads(stored)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -243,26 +246,30 @@ class ReplidictCache(BaseCache):
     @guarded
     def _store(self, data: Mapping[Any, Any], timeout: Any, version: int | None) -> list[Any]:
         """Store entries, and return the keys that could not be stored."""
-        keys = {self.make_and_validate_key(key, version): key for key in data}
-        values = {made: data[key] for made, key in keys.items()}
-        sessions = {made for made, key in keys.items() if _has_no_other_copy(key)}
-        with self._following_the_database(keys):
+        cache_keys = {self.make_and_validate_key(key, version): key for key in data}
+        values = {dict_key: data[key] for dict_key, key in cache_keys.items()}
+        sessions = {dict_key for dict_key, key in cache_keys.items() if _has_no_other_copy(key)}
+        with self._deleting_stale_sessions(cache_keys):
             if (ttl := self._ttl(timeout)) != 0:
-                self._make_room(keys)
-            with self._refusing:
+                self._make_room(cache_keys)
+            with self._errors_without_keys:
                 failed = replace_entries(
-                    self._entries, values, lambda made, value: self._stored(keys[made], value), ttl, sessions
+                    self._entries,
+                    values,
+                    lambda dict_key, value: self._stored(cache_keys[dict_key], value),
+                    ttl,
+                    sessions,
                 )
-        return [key for made, key in keys.items() if made in failed]
+        return [key for dict_key, key in cache_keys.items() if dict_key in failed]
 
     @contextmanager
-    def _following_the_database(self, keys: Mapping[str, Any]) -> Iterator[None]:
+    def _deleting_stale_sessions(self, keys: Mapping[str, Any]) -> Iterator[None]:
         """If a write of a `cached_db` session fails, delete its outdated copy once the cluster is back. `keys` maps
         the keys in the dict to the caller's."""
         try:
             yield
         except ReplidictError:
-            if copies := [made for made, key in keys.items() if _is_in_the_database(key)]:
+            if copies := [dict_key for dict_key, key in keys.items() if _is_in_the_database(key)]:
                 with suppress(ReplidictError):  # the dict has stopped, as the first error says
                     delete_later(self._dict, copies)
             raise
@@ -270,14 +277,14 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        made = self.make_and_validate_key(key, version)
+        dict_key = self.make_and_validate_key(key, version)
         ttl = self._ttl(timeout)
         stored = self._stored(key, value)
         if ttl != 0:
-            self._make_room({made: key})
-        with self._refusing:
+            self._make_room({dict_key: key})
+        with self._errors_without_keys:
             try:
-                return self._entries.add(made, stored, ttl)
+                return self._entries.add(dict_key, stored, ttl)
             except ReplidictError as error:
                 drop_or_raise(error, _has_no_other_copy(key))
                 return False
@@ -291,16 +298,20 @@ class ReplidictCache(BaseCache):
     @guarded
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically. The key must exist, and keeps its timeout."""
-        made = self.make_and_validate_key(key, version)
+        dict_key = self.make_and_validate_key(key, version)
         entries = self._entries
         with before_a_write():
-            if not delta or made not in (seen := entries.read([made])):
-                seen = entries.read([made], linearizable=True)  # this read decides the answer
+            if not delta or dict_key not in (counter := entries.read([dict_key])):
+                counter = entries.read([dict_key], linearizable=True)  # this read decides the answer
         try:
-            if made in seen:
-                return entries.d.increment(made, delta, default=_NO_SUMMAND) if delta else seen.get(made) + delta
+            if dict_key in counter:
+                return (
+                    entries.d.increment(dict_key, delta, default=_NO_SUMMAND)
+                    if delta
+                    else counter.get(dict_key) + delta
+                )
         except (KeyError, TypeError, OverflowError):
-            if made in entries.read([made]):
+            if dict_key in entries.read([dict_key]):
                 raise
         raise ValueError(redacted(f"Key {key!r} not found"))
 
@@ -313,9 +324,9 @@ class ReplidictCache(BaseCache):
     @override
     @guarded
     def delete(self, key: Any, version: int | None = None) -> bool:
-        made = self.make_and_validate_key(key, version)
-        with self._following_the_database({made: key}):
-            return self._entries.delete(made)
+        dict_key = self.make_and_validate_key(key, version)
+        with self._deleting_stale_sessions({dict_key: key}):
+            return self._entries.delete(dict_key)
 
     @override
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -331,7 +342,7 @@ class ReplidictCache(BaseCache):
         """Remove the entries of all aliases with this dict and this `prefix`, with or without `pickle`. Other keys of
         the dict are kept. Raises `AccessDenied` if a token doesn't allow that for this alias's own entries."""
         for prefix in self._prefixes:
-            self._entries.clear(prefix, self._own)
+            self._entries.clear(prefix, self._alias_prefix)
 
     def _make_room(self, keys: Mapping[str, Any]) -> None:
         """Apply `max_bytes` and `MAX_ENTRIES` before a write. `keys` maps the keys in the dict to the caller's."""
@@ -341,7 +352,7 @@ class ReplidictCache(BaseCache):
             elif self._quota_covers_others:
                 warn_of_sharing(self._dict, self._chosen_prefix, self._prefix)
             ensure_quota(self._dict, self._prefix, self._max_bytes, within=self._chosen_prefix)
-        if self._limited:
+        if self._has_max_entries:
             self._cull(keys)
 
     @cached_property
@@ -362,48 +373,48 @@ class ReplidictCache(BaseCache):
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""
         entries = self._entries
-        most = self._max_entries
-        own = self._own
-        count = len(entries.d.sub(own))
-        if count < most:
+        max_entries = self._max_entries
+        alias_prefix = self._alias_prefix
+        count = len(entries.d.sub(alias_prefix))
+        if count < max_entries:
             return
         writes_session = any(map(_is_session, keys.values()))
-        spared = self._spared(own, sessions=not writes_session)
+        spared = self._spared_prefixes(alias_prefix, sessions=not writes_session)
         count -= sum(len(entries.d.sub(prefix)) for prefix in spared)
-        if count < most:
+        if count < max_entries:
             return
         if len(entries.read(keys).stored) == len(keys):  # the write adds no entry
             return
-        seen = entries.listing(own, linearizable=True)  # another process may just have made room
-        present = [key for key in seen.stored if not key.startswith(spared)]
-        if len(present) >= most:
-            present.sort(key=seen.expiry)
-            evicted = len(present) // self._cull_frequency if self._cull_frequency else len(present)
-            entries.delete_many(present[:evicted])
+        listing = entries.listing(alias_prefix, linearizable=True)  # another process may just have made room
+        evictable = [key for key in listing.stored if not key.startswith(spared)]
+        if len(evictable) >= max_entries:
+            evictable.sort(key=listing.expiry)
+            evict_count = len(evictable) // self._cull_frequency if self._cull_frequency else len(evictable)
+            entries.delete_many(evictable[:evict_count])
 
-    def _spared(self, own: str, sessions: bool) -> tuple[str, ...]:
-        """Return the prefixes under `own` whose entries this alias must not evict: those of other aliases and,
+    def _spared_prefixes(self, alias_prefix: str, sessions: bool) -> tuple[str, ...]:
+        """Return the prefixes under `alias_prefix` whose entries this alias must not evict: those of other aliases and,
         with `sessions`, those of sessions."""
         spared = []
         for alias in (self, *self._aliases):
-            if alias._own != own:
-                spared.append(alias._own)
-            elif not alias._limited and alias.key_func is not default_key_func:
+            if alias._alias_prefix != alias_prefix:
+                spared.append(alias._alias_prefix)
+            elif not alias._has_max_entries and alias.key_func is not default_key_func:
                 warnings.warn(
                     "MAX_ENTRIES evicts nothing, because KEY_FUNCTION doesn't tell this cache's entries from those of "
                     'an alias without a limit: give this cache OPTIONS = {"prefix": "pages/"}. ' + MOVE_DATA,
                     stacklevel=1,
                 )
-                spared.append(own)
+                spared.append(alias_prefix)
             elif sessions:
                 spared.append(alias._prefix + alias.make_key(SESSIONS))
-        return outermost(prefix for prefix in spared if prefix.startswith(own))
+        return outermost(prefix for prefix in spared if prefix.startswith(alias_prefix))
 
     @cached_property
     def _aliases(self) -> list[ReplidictCache]:
         """The caches in the settings that use the same directory or addresses."""
-        found = [each for each in (caches.all() if settings.configured else ()) if isinstance(each, ReplidictCache)]
-        return [each for each in found if each._source.place == self._source.place]
+        aliases = [each for each in (caches.all() if settings.configured else ()) if isinstance(each, ReplidictCache)]
+        return [each for each in aliases if each._source.place == self._source.place]
 
 
 def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path: object) -> None:
@@ -428,7 +439,7 @@ def _warn_of_ignored(params: Mapping[str, Any], options: Mapping[str, Any], path
 
 
 def _prefixes_under(prefix: object) -> tuple[str, str]:
-    """Return the prefixes of plain and of pickled entries for the option `prefix` (rule 1)."""
+    """Return the prefixes of plain and of pickled entries for the option `prefix`."""
     if prefix is None:
         return PLAIN, PICKLED
     taken = PLAIN, PICKLED, DEADLINES
@@ -474,10 +485,10 @@ class SessionStore(CacheSessionStore):
 
     @override
     def load(self) -> dict[str, Any]:
-        found: dict[str, Any] | None = self._cache.get(self.cache_key)
-        if found is None:
+        session: dict[str, Any] | None = self._cache.get(self.cache_key)
+        if session is None:
             self._session_key = None
-        return found or {}
+        return session or {}
 
     @override
     async def aload(self) -> dict[str, Any]:

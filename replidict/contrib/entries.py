@@ -73,7 +73,7 @@ def copy_for(prefix: str, linearizable: bool) -> list[str]:
 
 
 def _applies(entry_ends: float | None, deadline_ends: float | None) -> bool:
-    """Whether a deadline applies to its entry, given when the dict removes each (rule 3)."""
+    """Whether a deadline applies to its entry, given when the dict removes each. A longer-lived entry is newer."""
     return entry_ends is not None and deadline_ends is not None and entry_ends <= deadline_ends + TOLERANCE
 
 
@@ -142,7 +142,7 @@ class EntriesRead:
         return [key for key in self._keys if key in self._found]
 
     def is_overdue(self, key: str) -> bool:
-        """Whether the dict has an entry whose deadline has passed (rule 1)."""
+        """Whether the dict has an entry whose deadline has passed."""
         deadline = self._deadline_of(key)
         return deadline is not None and deadline <= time.time()
 
@@ -209,66 +209,71 @@ class TimedEntries:
     # -- reading ------------------------------------------------------------------------------------------------------
 
     def read(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
-        """Read entries with their deadlines. Pass `second_keys=False` for keys that were never given a deadline."""
-        wanted = [*dict.fromkeys(keys)]
-        pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
-        found = self._lookup(linearizable).keys([*pairs.values(), *wanted])
-        if second_keys and not pairs:
+        """Read entries with their wall-clock deadlines. Below feature level 6, each deadline is in a second key. Pass
+        `second_keys=False` for keys that were never given a deadline."""
+        entry_keys = [*dict.fromkeys(keys)]
+        deadline_keys = self._deadline_keys_of(entry_keys) if second_keys and self.is_below_level_6 else {}
+        stored = self._lookup(linearizable).keys([*deadline_keys.values(), *entry_keys])
+        if second_keys and not deadline_keys:
             # Entries from before level 6 may still have second keys, so read them again together with those.
-            pairs = self._paired(_undated(wanted, found))
-            if pairs:
-                found = _without(found, pairs) | self._lookup().keys([*pairs.values(), *pairs])
-        return EntriesRead(wanted, pairs, found)
+            deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
+            if deadline_keys:
+                stored = _without(stored, deadline_keys) | self._lookup().keys(
+                    [*deadline_keys.values(), *deadline_keys]
+                )
+        return EntriesRead(entry_keys, deadline_keys, stored)
 
     async def aread(self, keys: Iterable[str], linearizable: bool = False, *, second_keys: bool = True) -> EntriesRead:
         """See `read`."""
-        wanted = [*dict.fromkeys(keys)]
-        pairs = self._paired(wanted) if second_keys and self.is_below_level_6 else {}
-        found = await self._lookup(linearizable).akeys([*pairs.values(), *wanted])
-        if second_keys and not pairs:
-            pairs = self._paired(_undated(wanted, found))
-            if pairs:
-                found = _without(found, pairs) | await self._lookup().akeys([*pairs.values(), *pairs])
-        return EntriesRead(wanted, pairs, found)
+        entry_keys = [*dict.fromkeys(keys)]
+        deadline_keys = self._deadline_keys_of(entry_keys) if second_keys and self.is_below_level_6 else {}
+        stored = await self._lookup(linearizable).akeys([*deadline_keys.values(), *entry_keys])
+        if second_keys and not deadline_keys:
+            deadline_keys = self._deadline_keys_of(_undated(entry_keys, stored))
+            if deadline_keys:
+                stored = _without(stored, deadline_keys) | await self._lookup().akeys(
+                    [*deadline_keys.values(), *deadline_keys]
+                )
+        return EntriesRead(entry_keys, deadline_keys, stored)
 
     def listing(self, prefix: str, linearizable: bool) -> EntriesRead:
         """Read the entries whose keys begin with `prefix`, in insertion order and without their values. Second keys
         take another request."""
-        found = self._lookup(linearizable).under(prefix)
-        keys = _entries_among(found)
-        pairs = self._paired(_undated(keys, found))
-        return EntriesRead(keys, pairs, found | self._lookup().keys([*pairs.values()]))
+        stored = self._lookup(linearizable).under(prefix)
+        keys = _entries_among(stored)
+        deadline_keys = self._deadline_keys_of(_undated(keys, stored))
+        return EntriesRead(keys, deadline_keys, stored | self._lookup().keys([*deadline_keys.values()]))
 
     async def alisting(self, prefix: str, linearizable: bool) -> EntriesRead:
         """See `listing`."""
-        found = await self._lookup(linearizable).aunder(prefix)
-        keys = _entries_among(found)
-        pairs = self._paired(_undated(keys, found))
-        return EntriesRead(keys, pairs, found | await self._lookup().akeys([*pairs.values()]))
+        stored = await self._lookup(linearizable).aunder(prefix)
+        keys = _entries_among(stored)
+        deadline_keys = self._deadline_keys_of(_undated(keys, stored))
+        return EntriesRead(keys, deadline_keys, stored | await self._lookup().akeys([*deadline_keys.values()]))
 
     def _lookup(self, linearizable: bool = False) -> Lookup:
         return Lookup(self.d, linearizable, self._timeout)
 
-    def _paired(self, keys: Iterable[str]) -> dict[str, str]:
+    def _deadline_keys_of(self, keys: Iterable[str]) -> dict[str, str]:
         return {key: self.deadline_key(key) for key in keys}
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    def _has_one_key(self) -> bool:
+    def _has_inline_deadlines(self) -> bool:
         """Whether a new entry's deadline is part of its `ttl`."""
         if not self._dated.knows_level:
             with before_a_write():
                 self.d.barrier(timeout=self._timeout)
         return self._dated.are_supported
 
-    async def _ahas_one_key(self) -> bool:
+    async def _ahas_inline_deadlines(self) -> bool:
         if not self._dated.knows_level:
             with before_a_write():
                 await self.d.aio.barrier(timeout=self._timeout)
         return self._dated.are_supported
 
     def _with_deadlines(self, values: Mapping[str, Any], ttl: float | None) -> dict[str, Any]:
-        """Return the pairs that `set_many` of the dict must store for these entries below level 6 (rule 2)."""
+        """Return the pairs that `set_many` of the dict must store for these entries below level 6."""
         pairs = {}
         for key, value in values.items():
             pairs[key] = value
@@ -290,7 +295,7 @@ class TimedEntries:
         try:
             if ttl == 0:
                 self.delete_many(values)
-            elif ttl is not None and self._has_one_key():
+            elif ttl is not None and self._has_inline_deadlines():
                 self._dated.set_many(values, ttl)
             else:
                 self.d.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
@@ -309,7 +314,7 @@ class TimedEntries:
         """Like `store`, but raise all errors."""
         if ttl == 0:
             await self.d.aio.delete_many(self.with_deadline_keys(values), timeout=self._timeout)
-        elif ttl is not None and await self._ahas_one_key():
+        elif ttl is not None and await self._ahas_inline_deadlines():
             await self._dated.aset_many(values, ttl)
         else:
             await self.d.aio.set_many(self._with_deadlines(values, ttl), ttl=ttl, timeout=self._timeout)
@@ -327,7 +332,7 @@ class TimedEntries:
 
     def _try_to_add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Like `add`, but an entry that is overdue by its second key is in the way."""
-        if self._has_one_key():
+        if self._has_inline_deadlines():
             return self._dated.add(key, value, ttl)
         # A transaction could store the second key in the same command, but it can't hold a large value beside it.
         is_added = self.d.add(key, value, ttl=ttl, timeout=self._timeout)
@@ -341,7 +346,7 @@ class TimedEntries:
             return self.delete(key)
         if key not in self.read([key], linearizable=True):  # it may be overdue by a second key
             return False
-        if self._has_one_key():
+        if self._has_inline_deadlines():
             return self._dated.expire(key, ttl)
         is_present = self.d.expire(key, ttl, timeout=self._timeout)
         if is_present and ttl is not None:
@@ -351,16 +356,17 @@ class TimedEntries:
     def increment(self, key: str, by: int, ttl: float | None) -> Any:
         """Add to a counter, and return the sum. `ttl` is used only if there is no such counter yet.
 
-        An existing counter is changed without a transaction, so that concurrent increments don't conflict.
+        An existing counter is changed without a transaction, so that concurrent increments don't conflict. Below
+        feature level 6, the counter's wall-clock deadline has to be stored in a second key.
         """
         with before_a_write():
-            has_one_key = self._has_one_key()
-            seen = self.read([key])
-            must_create = not has_one_key and key not in seen  # together with its second key
+            has_inline_deadline = self._has_inline_deadlines()
+            counter = self.read([key])
+            must_create = not has_inline_deadline and key not in counter  # together with its second key
             if must_create and self.d.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
-        if has_one_key:
-            if seen.is_overdue(key) and (revision := seen.revision(key)):  # perhaps by a second key
+        if has_inline_deadline:
+            if counter.is_overdue(key) and (revision := counter.revision(key)):  # perhaps by a second key
                 self.d.delete(key, revision=revision, timeout=self._timeout)
             return self._dated.increment(key, by, _counter_ttl(ttl))
         total = self.d.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
@@ -371,18 +377,18 @@ class TimedEntries:
 
     async def aincrement(self, key: str, by: int, ttl: float | None) -> Any:
         """See `increment`."""
-        a = self.d.aio
+        aio = self.d.aio
         with before_a_write():
-            has_one_key = await self._ahas_one_key()
-            seen = await self.aread([key])
-            must_create = not has_one_key and key not in seen
-            if must_create and await a.transact(self._create, key, by, ttl, timeout=self._timeout):
+            has_inline_deadline = await self._ahas_inline_deadlines()
+            counter = await self.aread([key])
+            must_create = not has_inline_deadline and key not in counter
+            if must_create and await aio.transact(self._create, key, by, ttl, timeout=self._timeout):
                 return by
-        if has_one_key:
-            if seen.is_overdue(key) and (revision := seen.revision(key)):
-                await a.delete(key, revision=revision, timeout=self._timeout)
+        if has_inline_deadline:
+            if counter.is_overdue(key) and (revision := counter.revision(key)):
+                await aio.delete(key, revision=revision, timeout=self._timeout)
             return await self._dated.aincrement(key, by, _counter_ttl(ttl))
-        total = await a.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
+        total = await aio.increment(key, by, ttl=_counter_ttl(ttl), timeout=self._timeout)
         with _after_the_write:
             if total == by and (await self.aread([key])).lacks_deadline(key):
                 await self._astore_deadline(key)
@@ -392,18 +398,20 @@ class TimedEntries:
         """Store the deadline of an entry that has just been given a `ttl`. Start again if another process has rewritten
         the entry meanwhile."""
         with _after_the_write:
-            while left := (seen := self.read([key])).ttl_for_second_key(key):
-                at = self.deadline_key(key)
-                revision = seen.revision(at)
-                if self.d.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+            while ttl := (entry := self.read([key])).ttl_for_second_key(key):
+                deadline_key = self.deadline_key(key)
+                revision = entry.revision(deadline_key)
+                if self.d.set_if(deadline_key, _deadline(ttl), revision=revision, ttl=ttl, timeout=self._timeout):
                     return
 
     async def _astore_deadline(self, key: str) -> None:
         with _after_the_write:
-            while left := (seen := await self.aread([key])).ttl_for_second_key(key):
-                at = self.deadline_key(key)
-                revision = seen.revision(at)
-                if await self.d.aio.set_if(at, _deadline(left), revision=revision, ttl=left, timeout=self._timeout):
+            while ttl := (entry := await self.aread([key])).ttl_for_second_key(key):
+                deadline_key = self.deadline_key(key)
+                revision = entry.revision(deadline_key)
+                if await self.d.aio.set_if(
+                    deadline_key, _deadline(ttl), revision=revision, ttl=ttl, timeout=self._timeout
+                ):
                     return
 
     def delete(self, key: str) -> bool:
@@ -418,14 +426,14 @@ class TimedEntries:
     def clear(self, prefix: str, own: str | None) -> int:
         """Remove all entries whose keys start with a prefix, as far as a token allows that. Returns how many there
         were. Raises `AccessDenied` if that might leave an entry whose key starts with `own`."""
-        keys = _entries_among(self._lookup(True).to_clear(prefix, own))
+        keys = _entries_among(self._lookup(linearizable=True).to_clear(prefix, own))
         deadlines = self._lookup().to_clear(DEADLINES + prefix)  # some may have lost their entries
         self.d.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
         return len(keys)
 
     async def aclear(self, prefix: str, own: str | None) -> int:
         """See `clear`."""
-        keys = _entries_among(await self._lookup(True).ato_clear(prefix, own))
+        keys = _entries_among(await self._lookup(linearizable=True).ato_clear(prefix, own))
         deadlines = await self._lookup().ato_clear(DEADLINES + prefix)
         await self.d.aio.delete_many([*self.with_deadline_keys(keys), *deadlines], timeout=self._timeout)
         return len(keys)
@@ -436,9 +444,11 @@ class TimedEntries:
         """Store a counter if there is none. Returns whether there was none."""
         if key in t:
             # Read the second key first, so that no round trip separates the readings of the two ttls.
-            found = t.versioned(self.deadline_key(key))
+            deadline = t.versioned(self.deadline_key(key))
             counter = t.versioned(key)
-            is_overdue = counter and found and _applies(counter.ttl, found.ttl) and found.value / 1000 <= time.time()
+            is_overdue = (
+                counter and deadline and _applies(counter.ttl, deadline.ttl) and deadline.value / 1000 <= time.time()
+            )
             if not is_overdue:
                 return False
         t.set_many(self._with_deadlines({key: value}, _counter_ttl(ttl)), ttl=_counter_ttl(ttl))

@@ -82,9 +82,9 @@ class ReplidictStore(
         linearizable: bool = True,
         **arguments: Any,
     ) -> None:
-        own = {"prefix": prefix, "default_collection": default_collection, "linearizable": linearizable}
-        d, settings = dict_and_settings(ReplidictStore, d, path, **own, **arguments)
-        prefix, default_collection, linearizable = map(settings.pop, own)
+        store_settings = {"prefix": prefix, "default_collection": default_collection, "linearizable": linearizable}
+        d, settings = dict_and_settings(ReplidictStore, d, path, **store_settings, **arguments)
+        prefix, default_collection, linearizable = map(settings.pop, store_settings)
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
         self._linearizable = linearizable_of(linearizable)
         self._opener = opener(d, prefix, settings, linearizable)
@@ -97,7 +97,7 @@ class ReplidictStore(
             await asyncio.to_thread(self._opener)
         await super().setup()
 
-    def _part(self, collection: str) -> str:
+    def _collection_prefix(self, collection: str) -> str:
         """Return the prefix of a collection's keys in the dict. The keys of other collections never begin with it."""
         name = quote(collection, safe="", errors="surrogatepass")
         return fitted(self._opener(), self._prefix, name, room=1 + DIGEST_LENGTH) + "/"
@@ -105,8 +105,8 @@ class ReplidictStore(
     def _keys(self, collection: str, keys: Iterable[str]) -> list[str]:
         """Convert a collection's keys to the keys that are used in the dict."""
         d = self._opener()
-        part = self._part(collection)
-        return [fitted(d, part, key) for key in keys]
+        prefix = self._collection_prefix(collection)
+        return [fitted(d, prefix, key) for key in keys]
 
     @property
     def _entries(self) -> TimedEntries:
@@ -127,10 +127,10 @@ class ReplidictStore(
     @override
     @guarded
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
-        made = self._keys(collection, keys)
-        seen = await self._entries.aread(made, self._linearizable)
+        dict_keys = self._keys(collection, keys)
+        entries = await self._entries.aread(dict_keys, self._linearizable)
         with ErrorsWithoutKeys():
-            return [_entry(seen, key) for key in made]
+            return [_entry(entries, key) for key in dict_keys]
 
     @override
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: ManagedEntry) -> None:
@@ -169,19 +169,21 @@ class ReplidictStore(
     @guarded
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
         entries = self._entries
-        stored = set(self._keys(collection, keys))
-        a = entries.d.aio
-        seen = await entries.aread(stored, linearizable=True)
-        overdue = sum(map(seen.is_overdue, stored))
+        dict_keys = set(self._keys(collection, keys))
+        aio = entries.d.aio
+        current = await entries.aread(dict_keys, linearizable=True)
+        overdue = sum(map(current.is_overdue, dict_keys))
         # Two commands, so that the deadlines are not counted. Both are sent at once.
-        _, removed = await asyncio.gather(a.delete_many(entries.second_keys_to_delete(stored)), a.delete_many(stored))
+        _, removed = await asyncio.gather(
+            aio.delete_many(entries.second_keys_to_delete(dict_keys)), aio.delete_many(dict_keys)
+        )
         return max(removed - overdue, 0)
 
     # -- collections --------------------------------------------------------------------------------------------------
 
     @override
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        return (await self._listed(self._part(collection), self._linearizable))[: limit or None]
+        return (await self._listed(self._collection_prefix(collection), self._linearizable))[: limit or None]
 
     @override
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
@@ -190,10 +192,10 @@ class ReplidictStore(
 
     @override
     async def _delete_collection(self, *, collection: str) -> bool:
-        part = self._part(collection)
-        found = bool(await self._listed(part, linearizable=True))
-        await self._clear(part)
-        return found
+        prefix = self._collection_prefix(collection)
+        had_entries = bool(await self._listed(prefix, linearizable=True))
+        await self._clear(prefix)
+        return had_entries
 
     @override
     async def _delete_store(self) -> bool:
@@ -203,16 +205,16 @@ class ReplidictStore(
     @guarded
     async def _clear(self, prefix: str) -> None:
         """Remove the entries whose keys begin with `prefix`, and their deadlines."""
-        a = self._opener().aio
+        aio = self._opener().aio
         # From feature level 6 on, there are usually no second keys, and a token needs no right to them.
-        second_keys = await Lookup(a.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
-        parts = [DEADLINES + prefix, prefix] if second_keys else [prefix]
+        second_keys = await Lookup(aio.sync, linearizable=False, timeout=None).ato_clear(DEADLINES + prefix)
+        prefixes = [DEADLINES + prefix, prefix] if second_keys else [prefix]
 
-        async def clear(part: str) -> None:
+        async def clear(key_prefix: str) -> None:
             """If `clear` itself were the task, it would count as a call of the program, and not of an adapter."""
-            await (a.sub(part) if part else a).clear()
+            await (aio.sub(key_prefix) if key_prefix else aio).clear()
 
-        await asyncio.gather(*map(clear, parts))
+        await asyncio.gather(*map(clear, prefixes))
 
 
 def _entry(seen: EntriesRead, key: str) -> ManagedEntry | None:

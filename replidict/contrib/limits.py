@@ -63,7 +63,8 @@ def _end(seen: EntriesRead, key: str) -> float:
 
 
 def _window_time(hits: list[tuple[float, int]], ttl: float | None, expiry: int, now: float) -> float:
-    """Return the present time by the clock of a moving window, whose key has `ttl` seconds left (rule 4)."""
+    """Return the present time for a moving window, whose key has `ttl` seconds left. If the last hit comes from a clock
+    that is far ahead, continue from that hit: the ttl tells how much time has passed since."""
     if not hits or hits[-1][0] <= now + wall_times.TOLERANCE:
         return now
     return hits[-1][0] + max(expiry - (ttl or 0.0), 0.0)
@@ -72,9 +73,9 @@ def _window_time(hits: list[tuple[float, int]], ttl: float | None, expiry: int, 
 def _moving_window(seen: EntriesRead, key: str, expiry: int) -> tuple[float, int]:
     now = time.time()
     stored = seen.get(key, [])
-    by_window = _window_time(stored, seen.ttl(key), expiry, now)
-    hits = _recent(stored, expiry, by_window)
-    return hits[0][0] - (by_window - now) if hits else now, sum(number for _, number in hits)
+    window_now = _window_time(stored, seen.ttl(key), expiry, now)
+    hits = _recent(stored, expiry, window_now)
+    return hits[0][0] - (window_now - now) if hits else now, sum(number for _, number in hits)
 
 
 def _sliding_window(seen: EntriesRead, keys: tuple[str, str], expiry: int, now: float) -> tuple[int, float, int, float]:
@@ -130,12 +131,12 @@ class ReplidictStorage(
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        own: dict[str, Any] = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable}
+        storage_settings: dict[str, Any] = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable}
         try:
-            settings = with_url(own | arguments, uri or "", ReplidictStorage)
+            settings = with_url(storage_settings | arguments, uri or "", ReplidictStorage)
         except ValueError as error:
             raise _InvalidUrl(str(error)) from None
-        prefix, timeout, linearizable = map(settings.pop, own)
+        prefix, timeout, linearizable = map(settings.pop, storage_settings)
         self._prefix = prefix
         self._timeout = timeout
         self._linearizable = linearizable_of(linearizable)
@@ -203,19 +204,19 @@ class ReplidictStorage(
 
     def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
         """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
-        found = t.versioned(self._moving(key))
-        now = time.time() if found is None else _window_time(found.value, found.ttl, expiry, time.time())
-        step = expiry / STEPS
-        hits = [] if found is None else _recent(found.value, expiry, now)
-        if sum(number for _, number in hits) + amount > limit:
+        window = t.versioned(self._moving(key))
+        now = time.time() if window is None else _window_time(window.value, window.ttl, expiry, time.time())
+        bucket_seconds = expiry / STEPS
+        hits = [] if window is None else _recent(window.value, expiry, now)
+        if sum(count for _, count in hits) + amount > limit:
             return False
-        last, number = hits[-1] if hits else (0.0, 0)
-        at = max(now, last)  # the last hit may come from a machine whose clock is ahead
-        if last // step == at // step:
-            hits[-1] = at, number + amount
+        last_hit_at, count = hits[-1] if hits else (0.0, 0)
+        hit_at = max(now, last_hit_at)  # the last hit may come from a machine whose clock is ahead
+        if last_hit_at // bucket_seconds == hit_at // bucket_seconds:
+            hits[-1] = hit_at, count + amount
         else:
-            hits.append((at, amount))
-        t.set(self._moving(key), hits, ttl=at + expiry - now)
+            hits.append((hit_at, amount))
+        t.set(self._moving(key), hits, ttl=hit_at + expiry - now)
         return True
 
     @override

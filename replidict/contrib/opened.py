@@ -185,9 +185,11 @@ def completed(
         if isinstance(arguments["peers"], list):  # as from a URL; it must be equal to a tuple of the same peers
             arguments["peers"] = tuple(arguments["peers"])
     del arguments["copy"]
-    copied = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
-    source = Source(place, arguments, copied, (place, identity), seconds_of(arguments.pop("timeout"), "timeout"))
-    _needed.setdefault(source.key, set()).update(source.prefixes)
+    copied_prefixes = ("",) if prefixes is None or not arguments.get("share", True) else prefixes
+    source = Source(
+        place, arguments, copied_prefixes, (place, identity), seconds_of(arguments.pop("timeout"), "timeout")
+    )
+    _needed.setdefault(source.key, set()).update(source.prefixes)  # so that whoever opens the dict copies them
     return source
 
 
@@ -195,15 +197,17 @@ def _usable(source: Source) -> ReplicatedDict[str, Any] | None:
     """Return the open dict, unless it has stopped or copies too little. Raises `ValueError` as `opened` does."""
     if (shared := _opened.get(source.key)) is None or shared.must_reopen:
         return None
-    present = shared.source
+    open_source = shared.source
     arguments = source.arguments
-    if present.arguments is not arguments and present.arguments != arguments:
-        names = ", ".join(name for name in arguments if name != "token" and arguments[name] != present.arguments[name])
+    if open_source.arguments is not arguments and open_source.arguments != arguments:
+        names = ", ".join(
+            name for name in arguments if name != "token" and arguments[name] != open_source.arguments[name]
+        )
         if names:
             raise ValueError(
                 f"this process has opened {source.place!r} with different arguments: give the same {names} everywhere"
             )
-    copies_enough = all(each.startswith(present.prefixes) for each in source.prefixes)
+    copies_enough = all(each.startswith(open_source.prefixes) for each in source.prefixes)
     return shared.view(source.timeout) if copies_enough else None
 
 
@@ -236,8 +240,8 @@ def _open(source: Source) -> ReplicatedDict[str, Any]:
         old = None
     needed = _needed.setdefault(source.key, set())
     needed.update(source.prefixes)
-    is_last = _replacements[source.key] + (old is not None) >= REPLACEMENTS
-    prefixes = {""} if is_last else set(needed)
+    is_last_replacement = _replacements[source.key] + (old is not None) >= REPLACEMENTS
+    prefixes = {""} if is_last_replacement else set(needed)
     try:
         d = open_dict(**source.arguments, timeout=source.timeout, copy=prefixes)
     except AccessDenied:
@@ -326,17 +330,17 @@ def opener(d: Any, prefix: str, settings: Mapping[str, Any], linearizable: bool 
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
     arguments = dict(settings)
-    writes = [prefix] if linearizable is None else prefixes_of(prefix)
+    written_prefixes = [prefix] if linearizable is None else prefixes_of(prefix)
     path = arguments.pop("path", None)
     if d is None and (path is not None or arguments.get("connect") is not None):
         source = completed(path, arguments, [prefix] if linearizable is None else copy_for(prefix, linearizable))
         if any(source.arguments.get(name) for name in ("address", "peers", "join", "discover")):
             opened(replace(source, prefixes=()))  # replacing a dict that is already open would start threads
-        return Opener(source, writes)
-    given = getattr(d, "sync", d)
-    if not isinstance(given, ReplicatedDict) or path is not None or arguments:
+        return Opener(source, written_prefixes)
+    given_dict = getattr(d, "sync", d)
+    if not isinstance(given_dict, ReplicatedDict) or path is not None or arguments:
         raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-    return Opener(given, writes)
+    return Opener(given_dict, written_prefixes)
 
 
 def _after_fork() -> None:

@@ -113,15 +113,15 @@ class ReplidictDCS(AbstractDCS):
         if d is not None:
             d.close()
 
-    def _opened(self, left: TimeLeft) -> Dict:
+    def _opened(self, time_left: TimeLeft) -> Dict:
         """Return the dict. Open it if that has not succeeded yet, or if it has stopped since."""
         if (d := self._dict) is not None:
             return d
-        if not self._opening.acquire(timeout=left()):
+        if not self._opening.acquire(timeout=time_left()):
             raise ReadTimeout("not connected yet: check that the members are reachable")
         try:
             if (d := self._dict) is None:
-                d = open_dict(**self._arguments, timeout=left())
+                d = open_dict(**self._arguments, timeout=time_left())
                 self._dict = d
                 d.on_stop(lambda _: self.close())
                 if not self._ctl:
@@ -133,9 +133,9 @@ class ReplidictDCS(AbstractDCS):
     def _call(self, function: Callable[[Dict, TimeLeft], T], timeout: float | None = None) -> T:
         """Call a function with the dict, and turn its errors into `DCSError`. All steps share one deadline, because a
         primary has to demote itself before its leader key expires."""
-        left = _countdown(self._retry_timeout if timeout is None else timeout)
+        time_left = _countdown(self._retry_timeout if timeout is None else timeout)
         try:
-            result = function(self._opened(left), left)
+            result = function(self._opened(time_left), time_left)
         except (ReplidictError, ValueError) as error:
             self._has_failed = True
             if not self._ctl:
@@ -209,10 +209,10 @@ class ReplidictDCS(AbstractDCS):
     @override
     def _mpp_cluster_loader(self, path: str) -> dict[int, Cluster]:
         groups: dict[int, dict[str, Versioned[str]]] = defaultdict(dict)
-        for key, found in self._read(path).items():
+        for key, entry in self._read(path).items():
             group, _, name = key.partition("/")
             if name and self._mpp.group_re.match(group):
-                groups[int(group)][name] = found
+                groups[int(group)][name] = entry
         return {group: self._cluster_of(keys) for group, keys in groups.items()}
 
     def _cluster_of(self, keys: Mapping[str, Versioned[str]]) -> Cluster:
@@ -222,15 +222,15 @@ class ReplidictDCS(AbstractDCS):
             return parse(keys[name].revision, keys[name].value) if name in keys else None
 
         members = {
-            name: Member.from_node(found.revision, name, None, found.value)
-            for key, found in keys.items()
+            name: Member.from_node(entry.revision, name, None, entry.value)
+            for key, entry in keys.items()
             if (name := key.removeprefix(self._MEMBERS)) != key and "/" not in name
         }
 
         def leader(revision: int, name: str) -> Leader:
             return Leader(revision, None, members.get(name) or Member(-1, name, None, {}))
 
-        values = {key: found.value for key, found in keys.items()}
+        values = {key: entry.value for key, entry in keys.items()}
         failsafe = None
         with suppress(KeyError, TypeError, ValueError):
             failsafe = json.loads(values[self._FAILSAFE])
@@ -410,10 +410,12 @@ def _check_other_sections(config: Config | dict[str, Any], section: Section) -> 
         if name in config:  # Patroni would silently pick one of the stores
             raise ValueError(f"the section `{name}` configures another store: remove one of the two")
     postgresql = config.get("postgresql")
-    outer = postgresql.get("data_dir") if isinstance(postgresql, dict) else None
-    inner = section.data_dir and expand_home(section.data_dir).resolve()
-    if inner and outer and inner.is_relative_to(Path(str(outer)).resolve()):
-        raise ValueError(f"`data_dir` is inside PostgreSQL's data directory, which Patroni may delete: move {inner}")
+    postgres_dir = postgresql.get("data_dir") if isinstance(postgresql, dict) else None
+    member_dir = section.data_dir and expand_home(section.data_dir).resolve()
+    if member_dir and postgres_dir and member_dir.is_relative_to(Path(str(postgres_dir)).resolve()):
+        raise ValueError(
+            f"`data_dir` is inside PostgreSQL's data directory, which Patroni may delete: move {member_dir}"
+        )
 
 
 def _stores(config: Config | dict[str, Any] | None = None) -> Iterator[tuple[str, type[AbstractDCS]]]:

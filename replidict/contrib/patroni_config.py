@@ -83,13 +83,15 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
 
         patronictl always connects. With a member's settings, it tries all the addresses that they name.
         """
-        member = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
+        member_settings = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
         addresses = listed(self.connect)
         if patronictl and not addresses:
-            for given in (self.address, self.peers, self.join, self.discover):
-                addresses += listed(given)
-        elif not patronictl and addresses and member:
-            raise ValueError(f"`connect` is for a client, and `{next(iter(member))}` for a member: remove one of them")
+            for setting in (self.address, self.peers, self.join, self.discover):
+                addresses += listed(setting)
+        elif not patronictl and addresses and member_settings:
+            raise ValueError(
+                f"`connect` is for a client, and `{next(iter(member_settings))}` for a member: remove one of them"
+            )
         if addresses:
             for address in addresses:
                 if not re.fullmatch(r"\S+:\d{1,5}", address):
@@ -99,12 +101,14 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError("a token is for a client with `connect`: a member needs `secret_file` or `tls`")
         if not (self.data_dir and self.address):
             raise ValueError("give `data_dir` and `address` to run a member, or `connect` to use other machines")
-        if not {"peers", "discover", "join"} & member.keys():
+        if not {"peers", "discover", "join"} & member_settings.keys():
             # Otherwise each machine would create a cluster of its own, and have a primary of its own.
             raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
-        member |= {name: listed(member[name]) for name in ("peers", "discover") if name in member}
-        _check_own_port(self.address, member.get("peers", []))
-        return {"path": member.pop("data_dir"), "share": True, **member, **self._common()}
+        member_settings |= {
+            name: listed(member_settings[name]) for name in ("peers", "discover") if name in member_settings
+        }
+        _check_own_port(self.address, member_settings.get("peers", []))
+        return {"path": member_settings.pop("data_dir"), "share": True, **member_settings, **self._common()}
 
     def check(self) -> None:
         """Raise `ValueError` or `SecurityError` if the settings are wrong. Touches neither `data_dir` nor the
@@ -131,8 +135,8 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
         for name, value in self.options.items():
             if isinstance(value, int):  # `argument_of` checks only text, and a float may have had a unit in the URL
                 warn_of_missing_unit(name, str(value))
-        given = {name: argument_of(name, value) for name, value in self.options.items()}
-        options = msgspec.convert(given, Options, strict=False)
+        option_values = {name: argument_of(name, value) for name, value in self.options.items()}
+        options = msgspec.convert(option_values, Options, strict=False)
         return with_files({name: getattr(self, name) for name in names} | {"tls": tls, "options": options})
 
 

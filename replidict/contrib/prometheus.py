@@ -172,10 +172,10 @@ class Collector(registry.Collector):
         for each in ROLES:
             role.add_metric([each], each == status.role)
         yield role
-        if measured := round_trips(self._dict):
+        if seconds_by_peer := round_trips(self._dict):
             meaning = "How long each member has recently taken to answer this leader"
             trips = GaugeMetricFamily("replidict_peer_round_trip_seconds", meaning, labels=["peer"])
-            for address, seconds in sorted(measured.items()):
+            for address, seconds in sorted(seconds_by_peer.items()):
                 trips.add_metric([address], seconds)
             yield trips
         if status.voter_zones:
@@ -185,18 +185,18 @@ class Collector(registry.Collector):
             yield voters
         jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
         self._update_counts()
-        seen = {prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)}
-        for prefix, counts in _limited(seen).items():
+        visible_queues = {prefix: counts for prefix, counts in self._queues.items() if sees_prefix(prefix)}
+        for prefix, counts in _limited(visible_queues).items():
             for state, count in counts._asdict().items():
                 jobs.add_metric([prefix, state], count)
         yield jobs
         if quotas := [quota for quota in self._quotas if sees_prefix(quota.prefix)]:
             yield from _quota_metrics(quotas)
-        about = {
+        node_info = {
             "version": __version__,
             "address": status.address or "",
             "node_id": status.node_id,
             "cluster_id": status.cluster_id,
             **({"zone": status.zone} if status.zone else {}),
         }
-        yield InfoMetricFamily("replidict_node", "Which node this is", value=about)
+        yield InfoMetricFamily("replidict_node", "Which node this is", value=node_info)

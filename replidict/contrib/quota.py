@@ -38,20 +38,19 @@ def ensure_quota(
     with before_a_write():
         d.barrier()  # a new process doesn't know the level yet
         is_supported = supports_quotas(d)
-        found = {each.prefix: each for each in d.quotas()}
-    present = found.get(prefix)
-    if within in found and found[within].evict:
+        quotas = {each.prefix: each for each in d.quotas()}
+    current_quota = quotas.get(prefix)
+    if within in quotas and quotas[within].evict:
         _warn_of_wide_quota(d, within, prefix)
     if not is_supported:
         _warn_of_no_quota(d, prefix, max_bytes, "the cluster is below feature level 6. Finish the upgrade, and run")
-    elif present is None or (replace and (present.max_bytes, present.evict) != (max_bytes, True)):
+    elif current_quota is None or (replace and (current_quota.max_bytes, current_quota.evict) != (max_bytes, True)):
         try:
             d.set_quota(prefix, max_bytes, evict=True)
         except MissingRight:
-            if present is None or not present.evict:
-                _warn_of_no_quota(
-                    d, prefix, max_bytes, "a token can't set one. Let it write that prefix, and run with the secret"
-                )
+            if current_quota is None or not current_quota.evict:
+                why = "a token can't set one. Let it write that prefix, and run this with the cluster's secret"
+                _warn_of_no_quota(d, prefix, max_bytes, why)
             warn_of_quota_size(d, prefix)
         except OutcomeUnknown as error:
             raise NotCommitted("this write was not sent, because no majority confirmed its quota in time") from error
@@ -60,36 +59,38 @@ def ensure_quota(
     _ensured[id(d), prefix, max_bytes, is_supported] = d
 
 
-def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, own: str) -> None:
-    """Warn that sessions are stored under an evicting quota. `own` is the prefix of that quota."""
+def warn_of_sessions(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
+    """Warn that sessions are stored under an evicting quota. `quota_prefix` is the prefix of that quota."""
     warnings.warn(
         f"max_bytes also evicts the sessions under {prefix!r}, which logs their users out: leave the sessions in this "
-        f"cache, and move max_bytes to a cache with another prefix for the other entries. {_then_remove(d, own)}",
+        f"cache, and move max_bytes to a cache with another prefix for the other entries. "
+        f"{_then_remove(d, quota_prefix)}",
         stacklevel=1,
     )
 
 
-def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, own: str) -> None:
+def warn_of_sharing(d: ReplicatedDict[str, Any], prefix: str, quota_prefix: str) -> None:
     """Warn that other caches use, or may well use, the prefix of a cache with `max_bytes`."""
     _warn_once(
         d,
         f"max_bytes also evicts the entries of every other cache with the prefix {prefix!r}, including sessions: give "
-        f"this cache a prefix of its own. {_then_remove(d, own)}",
+        f"this cache a prefix of its own. {_then_remove(d, quota_prefix)}",
     )
 
 
-def _then_remove(d: ReplicatedDict[str, Any], own: str) -> str:
-    command = _command("remove", full_prefix(d, own))
+def _then_remove(d: ReplicatedDict[str, Any], quota_prefix: str) -> str:
+    command = _command("remove", full_prefix(d, quota_prefix))
     return f"The quota stays in the dict and keeps evicting, so once you have changed all processes, run: {command}"
 
 
-def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide: str, own: str) -> None:
-    wide = full_prefix(d, wide)
-    own = full_prefix(d, own)
+def _warn_of_wide_quota(d: ReplicatedDict[str, Any], wide_prefix: str, quota_prefix: str) -> None:
+    wide_prefix = full_prefix(d, wide_prefix)
+    quota_prefix = full_prefix(d, quota_prefix)
     _warn_once(
         d,
-        f"the quota of {wide!r} evicts any key with that prefix, but the cache only needs one for {own!r}. If "
-        f"max_bytes of release 0.6.0 has set it, upgrade all programs, and run: {_command('remove', wide)}",
+        f"the quota of {wide_prefix!r} evicts any key with that prefix, but the cache only needs one for "
+        f"{quota_prefix!r}. If max_bytes of release 0.6.0 has set it, upgrade all programs, and run: "
+        f"{_command('remove', wide_prefix)}",
     )
 
 

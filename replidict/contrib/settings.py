@@ -194,22 +194,26 @@ class SecretFiles:
 def with_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Turn `token_file` into a `TokenFile` as `token`, and `secret_file` into `SecretFiles` as `secret`. Reads no
     file. Also moves the fields of `Options` into the `options`."""
-    found = dict(arguments)
-    if found.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
-        found.pop("max_feature_level", None)
-    if given := {name: argument_of(name, found.pop(name)) for name in OPTION_TYPES if name in found}:
+    settings = dict(arguments)
+    if settings.get("max_feature_level") is None:  # an unset level must not lift a hold that the `options` have
+        settings.pop("max_feature_level", None)
+    if loose_options := {name: argument_of(name, settings.pop(name)) for name in OPTION_TYPES if name in settings}:
         defaults = Options()
-        options = found.get("options") or defaults
-        chosen = {name: getattr(options, name) for name in given if getattr(options, name) != getattr(defaults, name)}
-        found["options"] = replace(options, **overridden(chosen, given, "the URL or argument outside of `options`"))
+        options = settings.get("options") or defaults
+        set_in_options = {
+            name: getattr(options, name) for name in loose_options if getattr(options, name) != getattr(defaults, name)
+        }
+        settings["options"] = replace(
+            options, **overridden(set_in_options, loose_options, "the URL or argument outside of `options`")
+        )
     for name in ("token", "secret"):
-        if found.get(name) is not None and found.get(f"{name}_file") is not None:
+        if settings.get(name) is not None and settings.get(f"{name}_file") is not None:
             raise ValueError(f"give either `{name}` or `{name}_file`, not both")
-    if (file := found.pop("token_file", None)) is not None:
-        found["token"] = TokenFile(_absolute(file))
-    if (files := found.pop("secret_file", None)) is not None:
-        found["secret"] = SecretFiles(tuple(map(_absolute, files if isinstance(files, list | tuple) else [files])))
-    return found
+    if (file := settings.pop("token_file", None)) is not None:
+        settings["token"] = TokenFile(_absolute(file))
+    if (files := settings.pop("secret_file", None)) is not None:
+        settings["secret"] = SecretFiles(tuple(map(_absolute, files if isinstance(files, list | tuple) else [files])))
+    return settings
 
 
 def _absolute(file: str | os.PathLike[str]) -> str:

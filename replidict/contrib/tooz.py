@@ -122,9 +122,9 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         options = {name: values for name, values in options.items() if values != query.get(name)}  # see `_start`
         arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
         for name in ("copy", "secret_file"):  # `collapse` keeps only the last item of a list
-            if isinstance(given := options.get(name), list | tuple) and len(given) != 1:
-                arguments[name] = given
-        self._given = arguments
+            if isinstance(items := options.get(name), list | tuple) and len(items) != 1:
+                arguments[name] = items
+        self._call_arguments = arguments
         self._arguments: dict[str, Any] = {}
         self._ttl = TTL
         self._url = parsed_url
@@ -150,7 +150,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         path = settings.pop("path") or ""
         if not settings.get("peers"):  # tooz has always dropped an empty setting
             settings.pop("peers", None)
-        self._arguments = overridden(settings, self._given, "the call of get_coordinator")
+        self._arguments = overridden(settings, self._call_arguments, "the call of get_coordinator")
         self._arguments.setdefault("copy", ["tooz/"])  # not narrower, because a token may allow only the locks
         self._ttl = float(self._arguments.pop("timeout", TTL))
         # Releases up to 0.5.0 did not decode a percent sign in this path.
@@ -215,7 +215,9 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 self._lease = d.lease(self._ttl)
                 self._rejoined = False
             if not self._rejoined:
-                members = {_members(group_id, self._member_id): found for group_id, found in self._joined.items()}
+                members = {
+                    _members(group_id, self._member_id): capabilities for group_id, capabilities in self._joined.items()
+                }
                 d.set_many(members, lease=self._lease)
                 self._rejoined = True
         return self._ttl
@@ -244,7 +246,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 raise coordination.GroupNotEmpty(group_id)
             del t[_group(group_id)]
 
-        self._decide(delete)
+        self._transact_after_barrier(delete)
 
     @override
     @_as_async_result
@@ -293,7 +295,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._d.barrier()
         if _group(group_id) not in self._d:
             raise coordination.GroupNotCreated(group_id)
-        return {unquote_to_bytes(key): found for key, found in self._d.sub(_members(group_id)).items()}
+        return {unquote_to_bytes(key): capabilities for key, capabilities in self._d.sub(_members(group_id)).items()}
 
     @override
     @_as_async_result
@@ -302,8 +304,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         key = _members(group_id, member_id)
         if key not in self._d:
             raise coordination.MemberNotJoined(group_id, member_id)
-        found: Capabilities | None = self._d[key]
-        return found
+        capabilities: Capabilities | None = self._d[key]
+        return capabilities
 
     @override
     @_as_async_result
@@ -318,7 +320,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         with self._joining:
             unknown: OutcomeUnknown | None = None
             try:
-                self._decide(write)
+                self._transact_after_barrier(write)
             except OutcomeUnknown as error:
                 unknown = error
             self._joined_groups.add(_bytes(group_id))
@@ -326,7 +328,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
             if unknown is not None:
                 raise unknown
 
-    def _decide(self, write: Callable[[Transaction[str, Any]], None]) -> None:
+    def _transact_after_barrier(self, write: Callable[[Transaction[str, Any]], None]) -> None:
         """Run a transaction that sees every completed write, even if it only reads and then raises an error."""
         self._d.barrier()
         self._d.transact(write)
@@ -360,8 +362,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_as_async_result
     def get_leader(self, group_id: bytes) -> Any:  # None if there is no leader, as in tooz's own drivers
         self._d.barrier()
-        found = self._d.leader(_leader(group_id))
-        return None if found is None else unquote_to_bytes(found.info)
+        leader = self._d.leader(_leader(group_id))
+        return None if leader is None else unquote_to_bytes(leader.info)
 
     @override
     def get_lock(self, name: bytes) -> ReplidictLock:
@@ -376,7 +378,7 @@ class ReplidictLock(locking.Lock):
         self._dict = d
         self._ttl = ttl
         self._acquired = acquired
-        self._in_cluster = _lock_name(LOCKS, name)
+        self._lock_name_in_cluster = _lock_name(LOCKS, name)
         self._held: deque[Lock] = deque()  # one per call to `acquire`; the thread that pops a lock releases it
 
     @override
@@ -386,8 +388,8 @@ class ReplidictLock(locking.Lock):
         # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
         seconds = -1 if timeout is None or timeout == -1 or timeout > SECONDS_MAX else max(timeout, 0)
         with _translated():
-            lock = self._dict().lock(self._in_cluster, ttl=self._ttl, shared=shared)
-            if not (lock.acquire(True, seconds) if blocking else lock.acquire(False)):
+            lock = self._dict().lock(self._lock_name_in_cluster, ttl=self._ttl, shared=shared)
+            if not (lock.acquire(timeout=seconds) if blocking else lock.acquire(blocking=False)):
                 return False
         self._acquired.add(lock)
         self._held.append(lock)
@@ -409,7 +411,7 @@ class ReplidictLock(locking.Lock):
         except IndexError:
             return False
         if _is_held(lock):
-            # Another process may just have broken the lock (rule 3). Without a majority, the lock's ttl decides.
+            # Another process may just have broken the lock, so catch up. Without a majority, the lock's ttl decides.
             with suppress(ReplidictError):
                 self._dict().barrier(timeout=CONFIRM_TIMEOUT)
         return _is_held(lock)
@@ -418,8 +420,8 @@ class ReplidictLock(locking.Lock):
     def break_(self) -> bool:
         with _translated():
             self._dict().barrier()
-            tokens = [each.token for each in self._dict().locks() if each.name == self._in_cluster]
-            broken = [self._dict().break_lock(self._in_cluster, token=token) for token in tokens]
+            tokens = [each.token for each in self._dict().locks() if each.name == self._lock_name_in_cluster]
+            broken = [self._dict().break_lock(self._lock_name_in_cluster, token=token) for token in tokens]
         return any(broken)
 
 

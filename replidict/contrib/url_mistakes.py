@@ -60,19 +60,19 @@ def _mistakes(url: str) -> Iterator[str]:
     parts = urlsplit(url)
     if "#" in url:
         yield "everything from # on is ignored in replidict's URL: if the # belongs to a path or a secret, write %23"
-    given = parse_qs(parts.query, keep_blank_values=True)
-    for name, texts in given.items():
+    query = parse_qs(parts.query, keep_blank_values=True)
+    for name, values in query.items():
         if name not in NAMES:
-            if not texts[-1]:  # otherwise, the adapter refuses it
+            if not values[-1]:  # otherwise, the adapter refuses it
                 yield f"{unknown_setting(name, url)}. It is ignored"
         elif name == "path":
             yield "path= is ignored in replidict's URL: write replidict:///DIRECTORY"
-        elif not texts[-1] and (name in CREDENTIALS or name not in re.findall(r"(\w+)=", parts.query)):
+        elif not values[-1] and (name in CREDENTIALS or name not in re.findall(r"(\w+)=", parts.query)):
             yield f"{name} has no value in replidict's URL, so it is ignored: give one, or remove it"
-        elif len(set(texts)) > 1 and not adds_up(name, texts):
+        elif len(set(values)) > 1 and not adds_up(name, values):
             advice = "separate the addresses with commas" if name in ("connect", "peers") else "remove the others"
             yield f"{name}= is repeated in replidict's URL, and only the last one counts: {advice}"
-        elif name in _EXACT and "\ufffd" in texts[-1]:
+        elif name in _EXACT and "\ufffd" in values[-1]:
             yield f"a % in {name}= is read as an escape in replidict's URL: for a % itself, write %25"
     for name in _EXACT:
         if re.search(rf"(^|&){name}=[^&]*\+", parts.query):

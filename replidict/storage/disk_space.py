@@ -255,9 +255,8 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     reusable_log = log.stat().st_size if log_reusable and log.exists() else 0
     smaller_reusable, larger_reusable = sorted((unused * page_bytes, reusable_log))
     available = free - growth - reserve
-    if (
-        smaller_reusable + available <= larger_reusable
-    ):  # one copy fits into reused space, so only the other takes any from the disk
+    if smaller_reusable + available <= larger_reusable:
+        # One copy fits into reused space, so only the other takes any from the disk.
         return smaller_reusable + available, reserve
     return (smaller_reusable + larger_reusable + available) // 2, reserve
 

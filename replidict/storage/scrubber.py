@@ -387,9 +387,7 @@ class Shrinker:
         self._due = clock() + SHRINK_EVERY
         self._check_at = self._due
         self._merge_at = clock()  # the earliest time for the next step of a merge
-        self._free_pages = deque(
-            [0], maxlen=SHRINK_CHECKS
-        )  # how many pages were free at each of the most recent checks
+        self._free_pages = deque([0], maxlen=SHRINK_CHECKS)  # at each of the most recent checks
         self._surplus_pages = 0  # how many pages to remove
         self._overdue_at = self._due + OVERDUE_AFTER
         self._commits = 0  # how many commits there had been at the last step

@@ -108,17 +108,17 @@ def read_csv(chunks: Iterable[str], longest: int, key: str, hint: _Hint) -> Iter
     csv.field_size_limit(longest)
     key = key.strip()
     lines = split_lines(chunks, longest)
-    beginning = [*islice(lines, HEADER_WITHIN)]
+    first_lines = [*islice(lines, HEADER_WITHIN)]
     separators = SEPARATORS
-    if beginning and (declared := _DECLARATION.fullmatch(beginning[0].rstrip("\r\n"))):
+    if first_lines and (declared := _DECLARATION.fullmatch(first_lines[0].rstrip("\r\n"))):
         separators = declared[1]
-        beginning[0] = "\n"
-    *above, header = _up_to_header([_first_rows(beginning, separator) for separator in separators], key)
+        first_lines[0] = "\n"
+    *above, header = _up_to_header([_first_rows(first_lines, separator) for separator in separators], key)
     _check_header(header, above)
     key_column = name_among(header.filled, key) or key
     if any(row.filled for row in above):
         hint(f"the header is on line {header.line}, so the text above it is not imported")
-    rows = _rows_below(header, chain(beginning[header.next_line - 1 :], lines))
+    rows = _rows_below(header, chain(first_lines[header.next_line - 1 :], lines))
     yield from _entries(_data_rows(rows, header, {key, key_column}, hint), header, key_column, hint)
 
 
@@ -157,18 +157,22 @@ def _first_rows(lines: list[str], separator: str) -> list[_Row]:
 def _up_to_header(readings: list[list[_Row]], key: str) -> list[_Row]:
     """Return the header and the rows above it. `readings` has the first rows for each separator."""
     # Each candidate is a list of rows, the last of which has the name of the key's column.
-    found = [rows[: index + 1] for rows in readings for index, row in enumerate(rows) if name_among(row.filled, key)]
-    if not found:
+    candidates = [
+        rows[: index + 1] for rows in readings for index, row in enumerate(rows) if name_among(row.filled, key)
+    ]
+    if not candidates:
         raise _without_header(readings, key)
     # A row that has nothing but this name is a title, unless there is no other column.
-    wide = [rows for rows in found if len(rows[-1].filled) > 1]
-    first = min(wide or found, key=lambda rows: rows[-1].line)
-    header = first[-1]
-    rivals = [rows[-1].separator for rows in wide if rows[-1].line == header.line]
-    if len(rivals) > 1:
-        choices = " or ".join(map(repr, rivals))
-        raise InvalidFile(f"the separator could be {choices}: add a first line such as sep={rivals[0]}", header.line)
-    return first
+    multi_column = [rows for rows in candidates if len(rows[-1].filled) > 1]
+    earliest = min(multi_column or candidates, key=lambda rows: rows[-1].line)
+    header = earliest[-1]
+    separators = [rows[-1].separator for rows in multi_column if rows[-1].line == header.line]
+    if len(separators) > 1:
+        choices = " or ".join(map(repr, separators))
+        raise InvalidFile(
+            f"the separator could be {choices}: add a first line such as sep={separators[0]}", header.line
+        )
+    return earliest
 
 
 def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
@@ -177,10 +181,10 @@ def _without_header(readings: list[list[_Row]], key: str) -> InvalidFile:
         return InvalidFile("it is empty")
     # The header is probably the first of the rows with the most common shape.
     shapes = Counter((row.separator, len(row.filled)) for row in rows if len(row.filled) > 1)
-    likely = max(rows, key=lambda row: (shapes[row.separator, len(row.filled)] > 1, len(row.filled)))
-    if len(likely.filled) == 1 and key in likely.text.split():
-        return InvalidFile("spaces can't separate its columns: use commas, semicolons or tabs", likely.line)
-    return no_such("column", key, likely.filled)
+    likely_header = max(rows, key=lambda row: (shapes[row.separator, len(row.filled)] > 1, len(row.filled)))
+    if len(likely_header.filled) == 1 and key in likely_header.text.split():
+        return InvalidFile("spaces can't separate its columns: use commas, semicolons or tabs", likely_header.line)
+    return no_such("column", key, likely_header.filled)
 
 
 def _check_header(header: _Row, above: list[_Row]) -> None:
@@ -202,15 +206,16 @@ def _check_header(header: _Row, above: list[_Row]) -> None:
 def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _Hint) -> Iterator[_Row]:
     """Yield the rows that have data. `spellings` has the name of the key's column, as the user and the header write it.
     Raises `InvalidFile` at a second header."""
-    name = min(spellings).casefold()
+    key_name = min(spellings).casefold()
     above = header
     has_hinted = False
-    for row, below in pairwise(chain(rows, [_Row(header.separator, 0, [], [])])):
+    end_of_file = _Row(header.separator, line=0, cells=[], lines=[])
+    for row, below in pairwise(chain(rows, [end_of_file])):
         underlines_header = above is header and "---" in row.text and all(map(_DASHES.fullmatch, row.filled))
         if underlines_header:
             hint(f"line {row.line} has only dashes, so it is not imported")
             continue
-        if name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
+        if key_name in row.text.casefold() and len(header.filled) > 1:  # a quick test, which most rows fail
             if _names_in(row) == _names_in(header):
                 continue
             if _is_second_header(row, above, below, header, spellings):
@@ -219,7 +224,7 @@ def _data_rows(rows: Iterator[_Row], header: _Row, spellings: set[str], hint: _H
                     "header, or split the file. If this line is data, give the key's column another name",
                     row.line,
                 )
-            if not has_hinted and name in map(str.casefold, row.filled):
+            if not has_hinted and key_name in map(str.casefold, row.filled):
                 hint(f"line {row.line:,} is imported as data, although it has the name of the key's column")
                 has_hinted = True
         yield row
@@ -235,13 +240,14 @@ def _names_in(row: _Row) -> list[str]:
 
 
 def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellings: set[str]) -> bool:
-    """Whether a row is a header, by the table of cases. `above` and `below` are the nearest rows that are not empty."""
+    """Whether a row looks like a header rather than data. The module's docstring has an example of each case. `above`
+    and `below` are the nearest rows that are not empty."""
     if sorted(map(str.casefold, row.filled)) == sorted(map(str.casefold, header.filled)):
         return True
     names = _names_in(row)
     header_names = _names_in(header)
-    column = next((index for index, name in enumerate(names) if name in spellings), None)
-    if column is None:
+    key_column = next((index for index, name in enumerate(names) if name in spellings), None)
+    if key_column is None:
         return False
     shares_another_name = not spellings.issuperset(set(row.filled) & set(header.filled))
     has_other_width = len(names) > len(header_names) or len(row.cells) < len(header_names)
@@ -250,7 +256,7 @@ def _is_second_header(row: _Row, above: _Row, below: _Row, header: _Row, spellin
         return True
     if _has_number(row):
         return False
-    is_in_other_column = header_names[column] not in spellings
+    is_in_other_column = header_names[key_column] not in spellings
     return _has_number(header) or (is_in_other_column and (above is header or _has_number(below)))
 
 
@@ -287,37 +293,39 @@ def _is_whole_row(line: str, header: _Row) -> bool:
 
 
 def _has_spaces(header: _Row, spaced: str) -> bool:
-    """Whether each separator is written as `spaced`, which has a space on one side of it (rule 3)."""
+    """Whether each separator is written as `spaced`, which has a space on one side of it."""
     spaces = _QUOTED.sub("name", header.text).count(spaced)
     return header.separator != " " and 0 < len(header.filled) - 1 <= spaces
 
 
 def _entries(rows: Iterator[_Row], header: _Row, key: str, hint: _Hint) -> Iterator[FileEntry]:
     """Yield an entry for each row of data. Raises `InvalidFile`."""
-    if (first := next(rows, None)) is None:
+    if (first_row := next(rows, None)) is None:
         return
     names = _names_in(header)
     # pandas and R write their index as a first column without a name.
-    index = "" if names[0] else first.cells[0].strip()
-    has_row_numbers = index in ("0", "1")
-    keeps_index = bool(index) and not has_row_numbers
+    first_index_cell = "" if names[0] else first_row.cells[0].strip()
+    has_row_numbers = first_index_cell in ("0", "1")
+    keeps_index = bool(first_index_cell) and not has_row_numbers
     if has_row_numbers:
         hint("the first column has no name, and seems to have row numbers, so it is not imported")
-    left_out = [column for column, name in enumerate(names) if not name and (column > 0 or not keeps_index)]
-    kept = {name: column for column, name in enumerate(names) if column not in left_out}
+    skipped_columns = [column for column, name in enumerate(names) if not name and (column > 0 or not keeps_index)]
+    columns_by_name = {name: column for column, name in enumerate(names) if column not in skipped_columns}
     is_padded = _has_spaces(header, f" {header.separator}")
-    for row in chain([first], rows):
+    for row in chain([first_row], rows):
         cells = row.cells
         if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
             raise _wrong_width(row, f"the header on line {header.line} names {len(names)}")
-        if len(cells) != len(first.cells):
-            raise _wrong_width(row, f"the rows above have {len(first.cells)}")
-        for column in left_out:
+        if len(cells) != len(first_row.cells):
+            raise _wrong_width(row, f"the rows above have {len(first_row.cells)}")
+        for column in skipped_columns:
             cell = cells[column].strip()
             if cell and not (column == 0 and has_row_numbers and cell.isdecimal()):
                 why = f"column {column + 1} has a value, but no name: give it one on line {header.line}"
                 raise InvalidFile(why, row.line)
-        values = {name: cells[column].rstrip(" ") if is_padded else cells[column] for name, column in kept.items()}
+        values = {
+            name: cells[column].rstrip(" ") if is_padded else cells[column] for name, column in columns_by_name.items()
+        }
         if not values[key].strip():
             raise InvalidFile(f"the key is missing: the column {brief(key)} is empty", row.line)
         if values[key].casefold() in _SUMS:

@@ -29,35 +29,35 @@ _VARIABLE = re.compile(r"\\.|\$(\{|\w++)", re.DOTALL)
 
 def read_dotenv(text: str) -> Iterator[FileEntry]:
     """Read the entries of a `.env` file. Raises `InvalidFile`, which quotes no values, because they may be secrets."""
-    names: set[str] = set()
-    at = 0
+    earlier_names: set[str] = set()
+    position = 0
     line = 1
-    while at < len(text):
-        end = _IGNORED.match(text, at)  # comments and blank lines
+    while position < len(text):
+        end = _IGNORED.match(text, position)  # comments and blank lines
         if not end:
-            if not (name := _NAME.match(text, at)):
+            if not (name := _NAME.match(text, position)):
                 raise InvalidFile("a line of a .env file must have the form NAME=value", line)
             key = name[1]
             if not (value := _VALUE.match(text, name.end())):
                 raise InvalidFile(f"the value of {brief(key)} has no closing quote", line)
             if not (end := _END_OF_LINE.match(text, value.end())):
                 raise InvalidFile(f"the value of {brief(key)} continues after its closing quote", line)
-            yield FileEntry(line, key, _unquote(value, key, line, names))
-            names.add(key)
-        line += text.count("\n", at, end.end())
-        at = end.end()
+            yield FileEntry(line, key, _unquote(value, key, line, earlier_names))
+            earlier_names.add(key)
+        line += text.count("\n", position, end.end())
+        position = end.end()
 
 
-def _unquote(value: re.Match[str], key: str, line: int, names: set[str]) -> str:
+def _unquote(value: re.Match[str], key: str, line: int, earlier_names: set[str]) -> str:
     """Return the string that a value stands for. Raises `InvalidFile` if it refers to a variable: either as `${NAME}`,
-    or as `$NAME` with one of the `names` above it. Any other `$` is text, as in a password."""
+    or as `$NAME` with one of the `earlier_names` above it. Any other `$` is text, as in a password."""
     if value["single"] is not None:
         return value["single"]
     text = value["bare"].strip(" \t") if value["double"] is None else value["double"]
-    if any(found[1] == "{" or found[1] in names for found in _VARIABLE.finditer(text)):
+    if any(match[1] == "{" or match[1] in earlier_names for match in _VARIABLE.finditer(text)):
         raise InvalidFile(
             f"the value of {brief(key)} refers to a variable, and variables are not expanded: write the value out, or "
             "put it in single quotes to store it as it is",
             line,
         )
-    return text if value["double"] is None else _ESCAPE.sub(lambda found: _ESCAPED.get(found[1], found[1]), text)
+    return text if value["double"] is None else _ESCAPE.sub(lambda match: _ESCAPED.get(match[1], match[1]), text)

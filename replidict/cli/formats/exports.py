@@ -115,26 +115,26 @@ def entry_of(fields: dict[str, Any], line: int | None) -> FileEntry:
 
 def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
     """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
-    last: Any = END
+    fields: Any = END  # as if another export had just ended
     number = 0
     for number, line in lines:
         line = line.removeprefix("\ufeff").strip()  # exports that were joined may each have a byte order mark
         if not line:
             continue
         try:
-            before = last
-            last = from_line(line)
-            if type(last) is not dict:
+            previous_fields = fields
+            fields = from_line(line)
+            if type(fields) is not dict:
                 raise ValueError("it is not a JSON object")
-            if last == BEGIN and before != END:
+            if fields == BEGIN and previous_fields != END:
                 raise InvalidFile("the end of the export before this line is missing. Export it again", number)
-            if last in (BEGIN, END):  # a file may contain several exports in a row
+            if fields in (BEGIN, END):  # a file may contain several exports in a row
                 continue
-            entry = entry_of(last, number)
+            entry = entry_of(fields, number)
         except ValueError as error:
             raise InvalidFile(f"{error}: {brief(line)}", number) from error
         yield entry
-    if last != END:
+    if fields != END:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number
         )

@@ -30,16 +30,16 @@ def parse_json(text: str) -> Iterator[tuple[int, Any]]:
     """Yield each top-level value of a text, after the number of the line on which it begins. Trailing commas are
     ignored. Raises `InvalidFile`."""
     if _TRAILING_COMMA.search(text):
-        text = _STRING_OR_COMMA.sub(lambda found: " " if found[1] else found[0], text)
-    at = _skip_space(text, 0)
-    line = line_at(text, at)
-    while at < len(text):
+        text = _STRING_OR_COMMA.sub(lambda match: " " if match[1] else match[0], text)
+    position = _skip_space(text, 0)
+    line = line_at(text, position)
+    while position < len(text):
         try:
-            value, end = _parser.raw_decode(text, at)
+            value, end = _parser.raw_decode(text, position)
         except DuplicateMember:
-            raise _find_duplicate(text, at) from None
+            raise _find_duplicate(text, position) from None
         except InexactNumber as error:
-            raise error.located(text, at) from None
+            raise error.located(text, position) from None
         except json.JSONDecodeError as error:
             raise InvalidFile(_syntax_error(error), error.lineno) from error
         except RecursionError:
@@ -48,8 +48,8 @@ def parse_json(text: str) -> Iterator[tuple[int, Any]]:
             raise InvalidFile(TOO_MANY_DIGITS, line) from error
         yield line, value
         end = _skip_space(text, end)
-        line += text.count("\n", at, end)
-        at = end
+        line += text.count("\n", position, end)
+        position = end
 
 
 def _skip_space(text: str, at: int) -> int:
@@ -67,17 +67,17 @@ def _syntax_error(error: json.JSONDecodeError) -> str:
 
 def _find_duplicate(text: str, at: int) -> InvalidFile:
     """Return the error for the first object after `at` that has a duplicate member."""
-    opened: list[dict[str, int]] = []
+    open_objects: list[dict[str, int]] = []  # for each, the position of every member by name
     for token in _MEMBER.finditer(text, at):
         if token[0] == "{":
-            opened.append({})
+            open_objects.append({})
         elif token[0] == "}":
-            opened.pop()
+            open_objects.pop()
         elif token[2]:  # a colon follows the string, so it is the name of a member
             name = json.loads(token[1])
-            first = opened[-1].setdefault(name, token.start())
-            if first != token.start():
-                return duplicate_key(name, line_at(text, token.start()), line_at(text, first))
+            first_position = open_objects[-1].setdefault(name, token.start())
+            if first_position != token.start():
+                return duplicate_key(name, line_at(text, token.start()), line_at(text, first_position))
     raise AssertionError("no object has a duplicate member")
 
 
@@ -98,8 +98,10 @@ def read_object(value: Any, line: int, first: bool) -> Iterator[FileEntry]:
     if value.keys() == {MARK}:
         if not first or value == END:
             raise InvalidFile("the lines of this export are in another order, perhaps sorted: export it again", line)
-        split = "each entry of an export needs a line of its own, as `jq -c` writes them"
-        raise InvalidFile(split if value == BEGIN else "a later release wrote this export: upgrade replidict", line)
+        reformatted = "each entry of an export needs a line of its own, as `jq -c` writes them"
+        raise InvalidFile(
+            reformatted if value == BEGIN else "a later release wrote this export: upgrade replidict", line
+        )
     if first and {"key", "value"} <= value.keys() <= {"key", "value", "ttl"}:
         hint = f'"key" is stored as a key. For an exported entry, put the line {json.dumps(BEGIN)} before it'
         click.echo(f"Hint: {hint}", err=True)

@@ -65,15 +65,15 @@ def refuse_envelope(value: Any, line: int) -> None:
     """Raise `InvalidFile` if a JSON value is the export of a store that is not supported."""
     if type(value) is not dict:
         return
-    found = [name for name, members in _ENVELOPES.items() if members <= value.keys()]
+    formats = [name for name, members in _ENVELOPES.items() if members <= value.keys()]
     match value:
         case {"Parameters": [{"Name": _, "Value": _}, *_]} | {"Parameter": {"Name": _, "Value": _}}:
-            found.append("the output of AWS Parameter Store")
+            formats.append("the output of AWS Parameter Store")
         case {"action": "get", "node": dict()}:
-            found.append("the output of etcd's v2 API")
-    if found:
+            formats.append("the output of etcd's v2 API")
+    if formats:
         raise InvalidFile(
-            f"this is {found[0]}: extract the keys and values into one JSON object, for instance with jq. To store "
+            f"this is {formats[0]}: extract the keys and values into one JSON object, for instance with jq. To store "
             "its top-level members as keys, pass --format json",
             line,
         )

@@ -94,7 +94,7 @@ def read_chunks(file: IO[bytes], encoding: str | None = None) -> Iterator[str]:
     encoding = (encoding or "UTF-8") if detected == "utf-8" else detected.removesuffix("-sig").upper()
     # Invalid bytes become lone surrogates, so that the error can show the line.
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)("surrogateescape"), translate=False)
-    lines = 0
+    line_count = 0
     at_end = len(data) < CHUNK
     data = data.removeprefix(codecs.BOM_UTF8)
     while True:
@@ -103,8 +103,8 @@ def read_chunks(file: IO[bytes], encoding: str | None = None) -> Iterator[str]:
         except UnicodeError as error:
             raise InvalidFile(f"it is not valid {encoding}: save the file as UTF-8") from error
         unix_text = with_unix_line_endings(text)
-        _check_text(unix_text, encoding, lines)
-        lines += unix_text.count("\n")
+        _check_text(unix_text, encoding, line_count)
+        line_count += unix_text.count("\n")
         yield text
         if at_end:
             return
@@ -122,9 +122,9 @@ def _refuse_binary(beginning: bytes) -> None:
 
 def _check_text(text: str, encoding: str, lines_before: int) -> None:
     """Raise `InvalidFile` if a chunk has a null byte, or bytes that could not be decoded."""
-    if ("\0" in text or not text.isascii()) and (found := _NOT_TEXT.search(text)):
-        line = line_at(text, found.start())
-        if found[0] == "\0":
+    if ("\0" in text or not text.isascii()) and (bad_character := _NOT_TEXT.search(text)):
+        line = line_at(text, bad_character.start())
+        if bad_character[0] == "\0":
             raise InvalidFile("it has a null byte, so the file is binary or damaged", lines_before + line)
         quoted = brief(text.split("\n")[line - 1].strip())
         raise InvalidFile(f"{quoted} is not {encoding}: {_NAME_ENCODING}", lines_before + line)

@@ -112,23 +112,23 @@ class SourceTable:
         self._key = _existing("column", key or "key", _columns_of(db, name))
         self._is_export = has_exported_columns and self._key == "key"
         self._table = db[name]
-        self._count = self._table.count
-        self._read = 0
+        self._row_count = self._table.count
+        self._rows_read = 0
 
     def done(self) -> float:
         """Return the fraction of the rows that has been read."""
-        return self._read / max(self._count, 1)
+        return self._rows_read / max(self._row_count, 1)
 
     def entries(self, *, text_keys: bool) -> Iterator[FileEntry]:
         """Yield an entry for each row. With `text_keys`, an integer key becomes a string, except in an export. Raises
         `InvalidFile`."""
         with _as_invalid():
             for row in self._table.rows:
-                self._read += 1
+                self._rows_read += 1
                 try:
                     entry = _exported_entry(row) if self._is_export else self._entry_of(row, text_keys)
                 except ValueError as error:
-                    raise InvalidFile(f"row {self._read:,}: {error}") from error
+                    raise InvalidFile(f"row {self._rows_read:,}: {error}") from error
                 yield entry
 
     def _entry_of(self, row: dict[str, Any], text_keys: bool) -> FileEntry:

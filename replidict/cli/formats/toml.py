@@ -49,7 +49,7 @@ def _check_tokens(text: str, longest_entry: int) -> None:
     """Refuse what `tomllib` can't handle. Its time and memory are quadratic in the parts of a dotted key. It needs
     over a hundred bytes for each digit of a number, and minutes for an array that is far too large for a node."""
     depth = 0
-    items = 0
+    item_count = 0
     for token in _TOKEN.finditer(text):
         start, end = token.span()
         if token.lastgroup == "open":
@@ -57,10 +57,10 @@ def _check_tokens(text: str, longest_entry: int) -> None:
         elif token.lastgroup == "close":
             depth -= 1
         if not depth:
-            items = 0
+            item_count = 0
         elif token.lastgroup not in ("comment", "close"):
-            items += 1
-        if items > longest_entry // TEXT_PER_BYTE:
+            item_count += 1
+        if item_count > longest_entry // TEXT_PER_BYTE:
             raise InvalidFile("this array or table has more items than a value can hold", line_at(text, start))
         if token["too_deep"]:
             raise InvalidFile(TOO_DEEP, line_at(text, start))

@@ -23,7 +23,7 @@ from replidict.contrib.celery.chords import Chord
 from replidict.contrib.celery.chunks import sending_callback
 from replidict.contrib.celery.result_quota import quota_of
 from replidict.contrib.celery.room import expected_quotas
-from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, logger, masked, site_of
+from replidict.contrib.celery.site import ClusterUnavailable, Dict, MessageTooLarge, cluster_of, logger, masked
 from replidict.contrib.celery.unused_settings import check_backend
 from replidict.contrib.celery.waiting import StateWait
 
@@ -55,12 +55,12 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
-        self._site = site_of(url, app.conf.result_backend_transport_options)
-        self.task_keyprefix = self._site.folder("results")
-        self.group_keyprefix = self._site.folder("groups")
+        self._cluster = cluster_of(url, app.conf.result_backend_transport_options)
+        self.task_keyprefix = self._cluster.folder("results")
+        self.group_keyprefix = self._cluster.folder("groups")
         self._failure_expires = app.conf.get("result_failure_expires")
-        self._unfinished: dict[str, int] = {}  # the key and revision of the last write, unless it was a success
-        expected_quotas[self.task_keyprefix] = self._site.max_bytes
+        self._last_write: dict[str, int] = {}  # its revision by its key; empty if it stored a success
+        expected_quotas[self.task_keyprefix] = self._cluster.max_bytes
         check_backend(app.conf)
 
     @override
@@ -78,7 +78,7 @@ class ReplidictBackend(KeyValueStoreBackend):
     def ensure_quota(self) -> None:
         """Set the quota of the results, or warn that it is missing. If this fails, the first result does it."""
         with suppress(ReplidictError):
-            quota_of(self._site).ensure()
+            quota_of(self._cluster).ensure()
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 
@@ -86,26 +86,26 @@ class ReplidictBackend(KeyValueStoreBackend):
     def get(self, key: str) -> Any:
         if key in (values := _read_ahead.get({})):
             return values.pop(key)
-        return self._site.call(lambda d: d.get(key, linearizable=True))
+        return self._cluster.call(lambda d: d.get(key, linearizable=True))
 
     @override
     def mget(self, keys: Iterable[str]) -> list[Any]:
         """Return a value or None for each key, as Redis does. Airflow relies on that."""
-        wanted = list(keys)
-        found = self._site.call(lambda d: Lookup(d, True, None).keys(wanted))
-        return [found[key].value() if key in found else None for key in wanted]
+        key_list = list(keys)
+        stored = self._cluster.call(lambda d: Lookup(d, linearizable=True, timeout=None).keys(key_list))
+        return [stored[key].value() if key in stored else None for key in key_list]
 
     @override
     def set(self, key: str, value: Any) -> None:
-        self._site.call(lambda d: d.set(key, value, ttl=_ttl_of(self.expires)))
+        self._cluster.call(lambda d: d.set(key, value, ttl=_ttl_of(self.expires)))
 
     @override
     def delete(self, key: str) -> None:
-        self._site.call(lambda d: d.delete(key))
+        self._cluster.call(lambda d: d.delete(key))
 
     @override
     def expire(self, key: str, value: float | None) -> None:
-        self._site.call(lambda d: d.expire(key, _ttl_of(value)))
+        self._cluster.call(lambda d: d.expire(key, _ttl_of(value)))
 
     # -- storing results ----------------------------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             if state not in states.EXCEPTION_STATES:
                 raise  # Celery stores this error
             meta = self._get_result_meta(self.prepare_exception(error), state, None, None)
-            self._store(task_id, meta | {"children": []}, None)
+            self._store(task_id, meta | {"children": []}, part=None)
         return result
 
     def _store_what_fits(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
@@ -141,7 +141,8 @@ class ReplidictBackend(KeyValueStoreBackend):
             logger.warning("the state of the task %s is stored without its %s: %s", task_id, ", ".join(details), error)
 
     def _store(self, task_id: str, meta: Meta, part: BlindWrite | None) -> None:
-        """Store a state unless the task has succeeded. The key is read only if somebody else has written it."""
+        """Store a task's state and the `part` of a chord, but never overwrite a success. To save a read, the write
+        expects the revision that this backend wrote last. The key is read only if that condition fails."""
         key = self.get_key_for_task(task_id)
         state = meta["status"]
         value = self.encode(meta | {"task_id": bytes_to_str(task_id)})
@@ -149,19 +150,19 @@ class ReplidictBackend(KeyValueStoreBackend):
         ttl = _ttl_of(self.prepare_expires(self._failure_expires) if has_own_ttl else self.expires)
 
         def store(d: Dict) -> None:
-            quota_of(self._site).before_write(d, len(value), self.decode)
-            write = BlindWrite({key: self._unfinished.get(key)}, {key: (value, ttl)})
+            quota_of(self._cluster).before_write(d, len(value), self.decode)
+            write = BlindWrite({key: self._last_write.get(key)}, {key: (value, ttl)})
             if part is not None and len(value) <= COMBINED_MAX and (write | part).commit(d):
                 return
             while (revision := write.commit(d)) is None:  # another process has written the key
-                present, write.expected[key] = d.versioned(key) or (None, None)
-                if present is not None and self.decode(present)["status"] == states.SUCCESS:
+                stored_value, write.expected[key] = d.versioned(key) or (None, None)
+                if stored_value is not None and self.decode(stored_value)["status"] == states.SUCCESS:
                     break
-            self._unfinished = {} if revision is None or state == states.SUCCESS else {key: revision}
+            self._last_write = {} if revision is None or state == states.SUCCESS else {key: revision}
             if part is not None:
                 part.commit(d)
 
-        self._site.call(store, wait_out_outage=True if state in states.READY_STATES else None)
+        self._cluster.call(store, wait_out_outage=True if state in states.READY_STATES else None)
 
     # -- waiting for results ------------------------------------------------------------------------------------------
 
@@ -183,7 +184,7 @@ class ReplidictBackend(KeyValueStoreBackend):
             )
             return
         pending = {self.get_key_for_task(each): each for each in task_ids}
-        with closing(StateWait(self._site, pending, timeout, interval or 0.5, on_interval).states()) as values:
+        with closing(StateWait(self._cluster, pending, timeout, interval or 0.5, on_interval).states()) as values:
             for key, value in values:
                 meta = self.decode_result(value)
                 if on_message is not None:
@@ -224,25 +225,25 @@ class ReplidictBackend(KeyValueStoreBackend):
         """Yield the results of a group as they arrive. Nested groups come last, because Celery would wait for their
         results without a timeout."""
         self._ensure_not_eager()
-        own = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
+        direct_results = {each.id: each for each in result.results if not isinstance(each, ResultSet)}
         pending = {each.id: each for each in _leaves(result) if not each._cache}
-        yield from ((task_id, each._cache) for task_id, each in own.items() if task_id not in pending)
+        yield from ((task_id, each._cache) for task_id, each in direct_results.items() if task_id not in pending)
         for task_id, meta in self.get_many(pending, **kwargs):
             pending[task_id]._maybe_set_cache(meta)
-            if task_id in own:
+            if task_id in direct_results:
                 yield task_id, meta
             elif meta["status"] in states.PROPAGATE_STATES:
                 break  # the other tasks may never run, so let Celery find this failure
         yield from ((each.id, list(each.results)) for each in result.results if isinstance(each, ResultSet))
-        yield from self.get_many([task_id for task_id, each in own.items() if not each._cache], **kwargs)
+        yield from self.get_many([task_id for task_id, each in direct_results.items() if not each._cache], **kwargs)
 
     # -- chords -------------------------------------------------------------------------------------------------------
 
     def _chord(self, group_id: str) -> Chord:
         if (lifetime := self.app.conf.get("result_chord_expires")) is not None:
-            return Chord(self._site, group_id, _ttl_of(self.prepare_expires(lifetime)))
+            return Chord(self._cluster, group_id, _ttl_of(self.prepare_expires(lifetime)))
         ttl = _ttl_of(self.expires)
-        return Chord(self._site, group_id, None if ttl is None else max(ttl, CHORD_LIFETIME))
+        return Chord(self._cluster, group_id, None if ttl is None else max(ttl, CHORD_LIFETIME))
 
     @override
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
@@ -254,12 +255,13 @@ class ReplidictBackend(KeyValueStoreBackend):
 
     @override
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Celery also calls this for a group at the end of a chain in the header. Celery 5.6 then gives the chord's
-        id with that group's size, which would finish the chord too early."""
+        """Record the number of a chord's parts. Celery 5.6 also calls this for a group at the end of a chain in the
+        header, with that group's size. Such a call is ignored, because it would finish the chord too early."""
         chord = self._chord(group_id)
-        if not _unsized.pop(group_id, False):
-            present = chord.size()
-            if (present is None and current_task) or (present or 0) >= chord_size:
+        is_sending_header = _unsized.pop(group_id, False)
+        if not is_sending_header:
+            stored_size = chord.size()
+            if (stored_size is None and current_task) or (stored_size or 0) >= chord_size:
                 return
         chord.set_size(chord_size)
 
@@ -282,9 +284,9 @@ class ReplidictBackend(KeyValueStoreBackend):
         if not (request.id and request.group):
             return
         try:
-            self._site.call(self._part(request, state, result).commit, wait_out_outage=True)
+            self._cluster.call(self._part(request, state, result).commit, wait_out_outage=True)
         except (MessageTooLarge, DictFull) as error:
-            self._site.call(self._part(request, states.FAILURE, error).commit, wait_out_outage=True)
+            self._cluster.call(self._part(request, states.FAILURE, error).commit, wait_out_outage=True)
         self._finish_chord(request)
 
     def _part(self, request: Any, state: str, result: Any) -> BlindWrite:

@@ -106,7 +106,7 @@ class Scheduler(beat.Scheduler):
         self._name = f"{socket.gethostname()}:{os.getpid()}:{uuid.uuid4().hex[:8]}"
         self._sender: str | None = None  # the name of the sender, as last seen
         self._renew_at = -math.inf  # by the monotonic clock
-        self._rest_until = -math.inf
+        self._stand_by_until = -math.inf
         self._log_at = -math.inf
         self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
         self._checked_at = -math.inf  # by the wall clock
@@ -134,11 +134,11 @@ class Scheduler(beat.Scheduler):
         d = self._dict.current
         self._was_connected |= d is not None
         try:
-            due = self._due_entries() if self._elect() else []
-            if self._claim is not None and any(entry is self._claim[0] for entry, _ in due):
+            due_entries = self._due_entries() if self._elect() else []
+            if self._claim is not None and any(entry is self._claim[0] for entry, _ in due_entries):
                 self._claim = None  # it was not applied, or the next run is already due
-            if due or self._claim is not None:
-                self._send(due)
+            if due_entries or self._claim is not None:
+                self._send(due_entries)
         except ReplidictError as error:
             if not self._is_temporary(error, d):
                 raise  # waiting would not help, so let beat exit
@@ -146,8 +146,8 @@ class Scheduler(beat.Scheduler):
             return wait
         if self._sender != self._name:
             return wait
-        soonest = min((at for _, at in self._checks.values()), default=math.inf)
-        return max(min(wait, soonest - time.time()), 0.0)
+        next_check = min((at for _, at in self._checks.values()), default=math.inf)
+        return max(min(wait, next_check - time.time()), 0.0)
 
     @override
     def close(self) -> None:
@@ -174,7 +174,7 @@ class Scheduler(beat.Scheduler):
         """Become the sender if there is none, or renew this beat's key if that is due. Returns whether this beat is the
         sender."""
         now = time.monotonic()
-        if now < self._rest_until:
+        if now < self._stand_by_until:
             return False
         if self._sender == self._name and now < self._renew_at:
             return True
@@ -198,8 +198,10 @@ class Scheduler(beat.Scheduler):
         d = self._dict()
         keys = {self._key(entry) for entry in self.schedule.values()}
         for key, record in d.scan(self._prefix + "runs/", versioned=True):
-            if (key in keys) != (record.ttl is None):
-                d.expire(key, None if key in keys else KEEP_REMOVED)
+            is_scheduled = key in keys
+            is_permanent = record.ttl is None
+            if is_scheduled != is_permanent:
+                d.expire(key, None if is_scheduled else KEEP_REMOVED)
         self._checks.clear()
         logger.info("this beat, %s, is now the sender", self._name)
         if d.status().address is None:
@@ -213,9 +215,9 @@ class Scheduler(beat.Scheduler):
         key = self._prefix + "sender"
         try:
             d = self._dict()
-            found = d.versioned(key, linearizable=True, timeout=SHUTDOWN_WAIT)
-            if found is not None and found.value == self._name:
-                d.delete(key, revision=found.revision, timeout=SHUTDOWN_WAIT)
+            sender = d.versioned(key, linearizable=True, timeout=SHUTDOWN_WAIT)
+            if sender is not None and sender.value == self._name:
+                d.delete(key, revision=sender.revision, timeout=SHUTDOWN_WAIT)
         except ReplidictError as error:
             logger.warning("this beat could not resign, so the next sender has to wait for the ttl: %s", error)
 
@@ -232,19 +234,19 @@ class Scheduler(beat.Scheduler):
         if time.time() < self._checked_at:  # the clock was set back
             self._checks.clear()
         for name, entry in list(self.schedule.items()):
-            checked, at = self._checks.get(name, (None, 0.0))
-            if checked is not entry or at <= time.time():
+            checked_entry, check_at = self._checks.get(name, (None, 0.0))
+            if checked_entry is not entry or check_at <= time.time():
                 if not self._elect():  # storing the first records of a long schedule takes a while
                     return []
                 revision = self._load(entry)
-                at = time.time()
+                check_at = time.time()
                 if revision is not None:
                     is_due, seconds = self._is_due(entry)
                     if is_due:
                         due.append((entry, revision))
                     else:
-                        at += seconds
-            checks[name] = entry, at
+                        check_at += seconds
+            checks[name] = entry, check_at
         self._checks = checks
         self._checked_at = time.time()
         return sorted(due, key=lambda each: each[1])
@@ -268,14 +270,14 @@ class Scheduler(beat.Scheduler):
             now = entry.default_now()
             entry.total_run_count = record["total_run_count"]
             if record["schedule"] == self._calendar(entry):
-                last = _last_run(record, now)
+                last_run = _last_run(record, now)
                 tolerance = wall_times.SCHEDULE_TOLERANCE if record["schedule"] else wall_times.TOLERANCE
-                if wall_times.is_impossible(last.timestamp(), now.timestamp(), tolerance):
+                if wall_times.is_impossible(last_run.timestamp(), now.timestamp(), tolerance):
                     return d.set_if(key, self._corrected(entry, record, now), revision=revision)
                 # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
-                entry.last_run_at = last.astimezone(now.tzinfo) if last.tzinfo and now.tzinfo else last
+                entry.last_run_at = last_run.astimezone(now.tzinfo) if last_run.tzinfo and now.tzinfo else last_run
                 return revision
-            # Counted from the last run, the new schedule might be overdue, and would run at a time that neither names.
+            # The schedule has changed. Count from now, or it might seem overdue, and run at once.
             entry.last_run_at = now
         return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
 
@@ -318,7 +320,7 @@ class Scheduler(beat.Scheduler):
             except Exception as error:  # noqa: BLE001 -- each transport has its own errors
                 self._log_outage("beat can't reach the broker, so due tasks wait, and another beat may try: %r", error)
                 self._resign()
-                self._rest_until = time.monotonic() + LIFETIME * self._ttl
+                self._stand_by_until = time.monotonic() + LIFETIME * self._ttl
                 return
             self._send_failed = False
             with _shutdown_delayed():
@@ -326,7 +328,7 @@ class Scheduler(beat.Scheduler):
             for entry, revision in due:
                 if self._send_failed:
                     return
-                self._elect()  # only to renew the sender's key (rule 3)
+                self._elect()  # only to renew the sender's key: the claims prevent duplicates
                 with _shutdown_delayed():
                     record = self._record(entry, entry.default_now(), entry.total_run_count + 1)
                     self._claim = entry, record
@@ -334,12 +336,12 @@ class Scheduler(beat.Scheduler):
                     self._send_claimed(producer)
 
     def _send_claimed(self, producer: Any) -> None:
-        """Send the run that this beat has tried to claim, if the record shows that claim (rule 4)."""
+        """Send the run that this beat has tried to claim, if the record shows that claim."""
         if self._claim is not None:
             entry, record = self._claim
-            is_mine = self._dict().get(self._key(entry), linearizable=True) == record
+            is_claimed = self._dict().get(self._key(entry), linearizable=True) == record
             self._claim = None
-            if is_mine:
+            if is_claimed:
                 self.apply_entry(entry, producer=producer)
 
     @override
@@ -381,7 +383,7 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
         raise ImproperlyConfigured(f'beat_replidict["ttl"] is {ttl!r}: it must be a number of seconds from 1 to 3600')
-    with _blaming_the_setting():  # now, because Celery has not yet sent its tracebacks to the log, line by line
+    with _blaming_the_setting():  # check the arguments now: later, Celery would log the error as a long traceback
         completed(arguments.get("path"), {name: value for name, value in arguments.items() if name != "path"}, [prefix])
     if arguments.get("address") and all(arguments.get(name) is None for name in ("peers", "discover", "join")):
         raise ImproperlyConfigured(

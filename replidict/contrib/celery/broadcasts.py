@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from replidict import DictFull, DiskFull, HistoryLost, Registration
 from replidict.api.for_adapters import NewValues, announce
 from replidict.contrib.celery.chunks import write_in_chunks
-from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.errors import ValueTooLarge
 
 REGISTER_EVERY = 3.0
@@ -30,16 +30,18 @@ UNFINISHED_FOR = 60.0
 class BroadcastListener:
     """Receives the broadcasts of an exchange whose routing keys match a pattern, in which `#` stands for any text."""
 
-    def __init__(self, site: Site, d: Dict, exchange: str, pattern: str, wake: Callable[[], object]) -> None:
-        self._site = site
+    def __init__(
+        self, cluster: ClusterAccess, d: Dict, exchange: str, pattern: str, wake: Callable[[], object]
+    ) -> None:
+        self._cluster = cluster
         self._d = d
         self._exchange = exchange
         self._pattern = pattern
         self._registration: Registration[str] | None = None
         self._register_at = 0.0
-        self._unfinished: dict[str, tuple[str, float]] = {}  # the text so far and its deadline, by id
+        self._partial_messages: dict[str, tuple[str, float]] = {}  # the text so far and its deadline, by id
         d.barrier()  # so that the watch begins now
-        self._messages = NewValues(d, site.folder("broadcasts", exchange) + pattern, wake)
+        self._messages = NewValues(d, cluster.folder("broadcasts", exchange) + pattern, wake)
         try:
             self._register()
         except BaseException:
@@ -48,9 +50,9 @@ class BroadcastListener:
 
     def _register(self) -> None:
         """Tell senders of this listener. A full dict must not stop a worker, which is what empties the queues."""
-        key = self._site.folder("routes", "listeners", self._exchange) + uuid.uuid4().hex
+        key = self._cluster.folder("routes", "listeners", self._exchange) + uuid.uuid4().hex
         try:
-            self._registration = self._d.register(key, self._pattern, ttl=self._site.ttl)
+            self._registration = self._d.register(key, self._pattern, ttl=self._cluster.ttl)
         except (DictFull, DiskFull) as error:
             if not self._register_at:
                 logger.warning(
@@ -71,7 +73,7 @@ class BroadcastListener:
                 )
                 continue
             if event is None:
-                if self._unfinished:
+                if self._partial_messages:
                     self._drop_overdue()
                 return None
             message: str | None = event.value
@@ -81,18 +83,18 @@ class BroadcastListener:
             if message is not None:
                 return message
 
-    def _join(self, name: str, length: int, chunk: str) -> str | None:
+    def _join(self, message_id: str, length: int, chunk: str) -> str | None:
         """Add a chunk to its message, and return the message if it is complete."""
-        text = self._unfinished.pop(name, ("", 0))[0] + chunk
+        text = self._partial_messages.pop(message_id, ("", 0))[0] + chunk
         if len(text) == length:
             return text
-        self._unfinished[name] = text, time.monotonic() + UNFINISHED_FOR
+        self._partial_messages[message_id] = text, time.monotonic() + UNFINISHED_FOR
         return None
 
     def _drop_overdue(self) -> None:
-        for name, (_, deadline) in list(self._unfinished.items()):
+        for name, (_, deadline) in list(self._partial_messages.items()):
             if time.monotonic() > deadline:
-                del self._unfinished[name]
+                del self._partial_messages[name]
                 logger.warning("only a part of a large broadcast of %r has arrived, and is ignored", self._exchange)
 
     def close(self) -> None:
@@ -102,13 +104,13 @@ class BroadcastListener:
             self._registration.close()
 
 
-def broadcast(site: Site, d: Dict, exchange: str, routing_key: str, message: str, wait: bool) -> None:
+def broadcast(cluster: ClusterAccess, d: Dict, exchange: str, routing_key: str, message: str, wait: bool) -> None:
     """Send a message to those who listen. With `wait`, it reaches all who began to listen before the call."""
     if wait:
         d.barrier()
-    for pattern in {pattern for _, pattern in d.scan(site.folder("routes", "listeners", exchange))}:
+    for pattern in {pattern for _, pattern in d.scan(cluster.folder("routes", "listeners", exchange))}:
         if pattern == routing_key or (is_pattern(pattern) and fnmatchcase(routing_key, pattern.replace("#", "*"))):
-            _announce_whole(d, site.folder("broadcasts", exchange) + pattern, message, wait)
+            _announce_whole(d, cluster.folder("broadcasts", exchange) + pattern, message, wait)
 
 
 def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
@@ -116,8 +118,8 @@ def _announce_whole(d: Dict, key: str, message: str, wait: bool) -> None:
     with suppress(ValueTooLarge):
         announce(d, key, message, wait)
         return
-    name = uuid.uuid4().hex
-    write_in_chunks(message, lambda _, chunk: announce(d, key, [name, len(message), chunk], wait))
+    message_id = uuid.uuid4().hex
+    write_in_chunks(message, lambda _, chunk: announce(d, key, [message_id, len(message), chunk], wait))
 
 
 def is_pattern(routing_key: str) -> bool:

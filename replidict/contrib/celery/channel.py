@@ -36,11 +36,11 @@ from replidict.contrib.celery.reply_queues import (
 from replidict.contrib.celery.room import RoomCheck
 from replidict.contrib.celery.site import (
     PAGE,
+    ClusterAccess,
     ClusterUnavailable,
     Dict,
     MaybeSent,
     MessageTooLarge,
-    Site,
     is_in_task,
     logger,
 )
@@ -65,14 +65,14 @@ class ReplidictChannel(virtual.Channel):
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self._site: Site = connection.site
+        self._cluster: ClusterAccess = connection.cluster
         self._wake: Callable[[], None] = connection.wake
         self._pid = os.getpid()
         self._prefetcher: Prefetcher | None = None
         self._eta_limit: EtaLimit | None = None
-        self._room_check = RoomCheck(self._site)
-        self._order = connection.client.transport_options.get("queue_order_strategy")
-        self._arguments: dict[str, list[str]] = {}  # by queue; the warning waits until the queue is used for jobs
+        self._room_check = RoomCheck(self._cluster)
+        self._queue_order = connection.client.transport_options.get("queue_order_strategy")
+        self._unused_arguments: dict[str, list[str]] = {}  # by queue; warned of once it is used for jobs
         self._declared_for_replies: str | None = None
         self.reply_queues: set[str] = set()
         """The prefixes of the consumed queues of `rpc://`."""
@@ -87,12 +87,13 @@ class ReplidictChannel(virtual.Channel):
         return SimpleNamespace(llen=self._size)
 
     def _prefix(self, queue: str) -> str:
-        return self._site.folder("queues", queue)
+        return self._cluster.folder("queues", queue)
 
-    def _lasting_dict(self) -> Dict:
-        """Return the dict for this connection's jobs and listeners, and keep it open."""
+    def _pinned_dict(self) -> Dict:
+        """Return the dict for this connection's jobs and listeners. Listing it in `in_use` keeps it open, even if the
+        process's adapters move on to a new dict."""
         if self.connection not in in_use or has_failed(in_use[self.connection]):
-            in_use[self.connection] = self._site.open()
+            in_use[self.connection] = self._cluster.open()
         return in_use[self.connection]
 
     # -- queues and bindings ------------------------------------------------------------------------------------------
@@ -105,30 +106,30 @@ class ReplidictChannel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         arguments = kwargs.get("arguments") or {}
         if not queue or not is_reply_queue(queue, kwargs.get("auto_delete", False)):
-            self._site.check_available()
+            self._cluster.check_available()
             declared = super().queue_declare(queue, passive, **kwargs)
             if arguments:
-                self._arguments[declared.queue] = list(arguments)
+                self._unused_arguments[declared.queue] = list(arguments)
             return declared
         self._declared_for_replies = queue
         try:
-            self._site.check_available()
+            self._cluster.check_available()
             expires = (arguments.get("x-expires") or 0) / 1000
-            self._site.call(partial(renew_reply_queue, self._site, queue, expires))
+            self._cluster.call(partial(renew_reply_queue, self._cluster, queue, expires))
             return super().queue_declare(queue, passive, **kwargs)
         except ClusterUnavailable as error:
             raise OperationalError(str(error)) from error  # `delay()` would retry a connection error for ever
 
     def _warn_of_arguments(self, queue: str) -> None:
-        if queue in self._arguments:
-            warn_of_unused("the queue argument", self._arguments.pop(queue))
+        if queue in self._unused_arguments:
+            warn_of_unused("the queue argument", self._unused_arguments.pop(queue))
 
     def _counts(self, queue: str) -> JobCounts:
         def count(d: Dict) -> JobCounts:
             d.barrier()
             return d.queue(self._prefix(queue)).counts()
 
-        return self._site.call(count)
+        return self._cluster.call(count)
 
     @override
     def _size(self, queue: str) -> int:
@@ -148,26 +149,27 @@ class ReplidictChannel(virtual.Channel):
                     unwanted = [job for job in jobs if state == "waiting" or not _is_scheduled(job.value)]
                     removed += d.delete_many(f"{prefix}{job.number:016}" for job in unwanted)
                     chunk_ids = [_chunks_in(job.value) for job in unwanted]
-                    QueueChunks(self._site, d, queue).remove(filter(None, chunk_ids))
+                    QueueChunks(self._cluster, d, queue).remove(filter(None, chunk_ids))
                     if len(jobs) < PAGE:
                         break
                     after = jobs[-1].number
             return removed
 
-        return self._site.call(purge)
+        return self._cluster.call(purge)
 
     @override
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         def delete(d: Dict) -> None:
-            QueueChunks(self._site, d, queue).destroy_queue()
-            d.delete_many(key for key, row in d.scan(self._site.folder("routes", "bindings")) if row[2] == queue)
+            QueueChunks(self._cluster, d, queue).destroy_queue()
+            bindings = d.scan(self._cluster.folder("routes", "bindings"))
+            d.delete_many(key for key, row in bindings if row[2] == queue)  # a row is [routing key, pattern, queue]
 
         if if_empty:
             counts = self._counts(queue)
             if counts.waiting or counts.delayed:
                 return
         if self._has_jobs(queue):
-            self._site.call(delete)
+            self._cluster.call(delete)
         self._stop_listening(queue)
         self.state.queue_bindings_delete(queue)
         self.connection.client.declared_entities.clear()  # or kombu would not declare the queue again
@@ -182,15 +184,15 @@ class ReplidictChannel(virtual.Channel):
         warn_of_unused("the binding argument", arguments or ())
         if self._declared_for_replies == queue:
             self._declared_for_replies = None  # `rpc://` binds nothing
-            self._site.call(partial(forget_reply_queue, self._site, queue))
+            self._cluster.call(partial(forget_reply_queue, self._cluster, queue))
         if self._is_broadcast(exchange):
-            self._arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
+            self._unused_arguments.pop(queue, None)  # broadcasts are not stored, so they need no expiry and no limit
             self._listen(queue)
             return
-        key = self._site.folder("routes", "bindings", exchange, queue) + routing_key
+        key = self._cluster.folder("routes", "bindings", exchange, queue) + routing_key
         row = list(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, arguments))
         try:
-            self._site.call(lambda d: d.get(key) == row or d.set(key, row))
+            self._cluster.call(lambda d: d.get(key) == row or d.set(key, row))  # write only if it has changed
         except (DictFull, DiskFull):
             if self.typeof(exchange).type != "direct" or routing_key != queue:
                 raise  # Celery needs no binding for its usual routes, and a worker must start to empty the queues
@@ -205,24 +207,26 @@ class ReplidictChannel(virtual.Channel):
         if self._is_broadcast(exchange):
             self._listen(queue)
         else:
-            self._site.call(lambda d: d.delete(self._site.folder("routes", "bindings", exchange, queue) + routing_key))
+            self._cluster.call(
+                lambda d: d.delete(self._cluster.folder("routes", "bindings", exchange, queue) + routing_key)
+            )
 
     @override
     def get_table(self, exchange: str) -> list[tuple[str, ...]]:
         def read(d: Dict) -> list[tuple[str, ...]]:
             d.barrier()
-            return [tuple(row) for _, row in d.scan(self._site.folder("routes", "bindings", exchange))]
+            return [tuple(row) for _, row in d.scan(self._cluster.folder("routes", "bindings", exchange))]
 
-        return self._site.call(read)
+        return self._cluster.call(read)
 
     @override
     def _lookup(self, exchange: str, routing_key: str, default: str | None = None) -> set[str]:
         """Return the queues for a message. kombu would take an exchange that only others have declared for direct."""
         rows = self.get_table(exchange)
-        found = {
+        queues = {
             queue for key, pattern, queue in rows if (re.match(pattern, routing_key) if pattern else key == routing_key)
         }
-        return found or ({self.deadletter_queue} - {None})
+        return queues or ({self.deadletter_queue} - {None})
 
     def _is_broadcast(self, exchange: str) -> bool:
         return exchange.endswith(".pidbox") or self.typeof(exchange).type == "fanout"
@@ -233,7 +237,7 @@ class ReplidictChannel(virtual.Channel):
 
     def _listen(self, queue: str) -> None:
         """Give a queue one listener for each kind of broadcast that it is bound to."""
-        wanted = {
+        bindings = {
             (exchange, key if is_pattern(key) or self.typeof(exchange).type != "fanout" else "#")
             for exchange, key, _ in self.state.queue_bindings(queue)
             if self._is_broadcast(exchange)
@@ -241,12 +245,12 @@ class ReplidictChannel(virtual.Channel):
 
         def update(_: Dict) -> None:
             listeners = self._listeners.setdefault(queue, {})
-            for each in listeners.keys() - wanted:
-                listeners.pop(each).close()
-            for each in wanted - listeners.keys():
-                listeners[each] = BroadcastListener(self._site, self._lasting_dict(), *each, self._wake)
+            for binding in listeners.keys() - bindings:
+                listeners.pop(binding).close()
+            for binding in bindings - listeners.keys():
+                listeners[binding] = BroadcastListener(self._cluster, self._pinned_dict(), *binding, self._wake)
 
-        self._site.call(update, wait_out_outage=False)
+        self._cluster.call(update, wait_out_outage=False)
 
     def _stop_listening(self, queue: str) -> None:
         for listener in self._listeners.pop(queue, {}).values():
@@ -261,7 +265,7 @@ class ReplidictChannel(virtual.Channel):
         message["body"], properties["body_encoding"] = self.encode_body(message["body"], encoding)
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         if not (exchange and self._is_broadcast(exchange)):  # a worker's events must not wait for a probe
-            self._site.check_available()
+            self._cluster.check_available()
         if not exchange:
             self._put(routing_key, message)
         elif self._is_broadcast(exchange) or self._has_listeners(exchange):
@@ -275,13 +279,13 @@ class ReplidictChannel(virtual.Channel):
         wait = is_control or message["properties"].get("delivery_mode") != TRANSIENT
 
         def send(d: Dict) -> None:
-            broadcast(self._site, d, exchange, routing_key, json.dumps(message), wait)
+            broadcast(self._cluster, d, exchange, routing_key, json.dumps(message), wait)
 
         if not is_control:
-            self._site.send_once(send, message["headers"].get("id"))
+            self._cluster.send_once(send, message["headers"].get("id"))
             return
         try:
-            self._site.call(send)
+            self._cluster.call(send)
         except ClusterUnavailable as error:
             if exchange.startswith("reply.") or (is_in_consumer.get() and not is_in_task()):
                 raise
@@ -291,14 +295,14 @@ class ReplidictChannel(virtual.Channel):
     def _route(self, message: Payload, exchange: str, routing_key: str) -> None:
         """Put a message into each queue that is bound to its key. Once one has it, kombu must not start again."""
         queues = sorted(self._lookup(exchange, routing_key))
-        for done, queue in enumerate(queues):
+        for sent_count, queue in enumerate(queues):
             try:
                 self._put(queue, message)
             except ClusterUnavailable as error:
-                if not done:
+                if not sent_count:
                     raise
                 raise MaybeSent(
-                    f"the message was queued in {queues[:done]}, but not in {queues[done:]}: {error}"
+                    f"the message was queued in {queues[:sent_count]}, but not in {queues[sent_count:]}: {error}"
                 ) from error
 
     def _has_listeners(self, exchange: str) -> bool:
@@ -306,9 +310,9 @@ class ReplidictChannel(virtual.Channel):
 
         def look(d: Dict) -> bool:
             d.barrier()
-            return bool(d.scan(self._site.folder("routes", "listeners", exchange), limit=1))
+            return bool(d.scan(self._cluster.folder("routes", "listeners", exchange), limit=1))
 
-        return exchange not in self.state.exchanges and self._site.call(look)
+        return exchange not in self.state.exchanges and self._cluster.call(look)
 
     @override
     def _put(self, queue: str, message: Payload, **kwargs: Any) -> None:
@@ -317,7 +321,7 @@ class ReplidictChannel(virtual.Channel):
         priority = self._get_message_priority(message)
 
         def put(d: Dict) -> None:
-            if not message["headers"].get("retries"):
+            if not message["headers"].get("retries"):  # a retry may use the reserved room
                 self._room_check.before_put(d, queue, len(text))
             put_job = partial(d.queue(self._prefix(queue)).put, priority=priority)
             try:
@@ -325,28 +329,29 @@ class ReplidictChannel(virtual.Channel):
             except ValueTooLarge:
                 if not may_be_split(message):
                     raise
-                QueueChunks(self._site, d, queue).put(message, put_job)
+                QueueChunks(self._cluster, d, queue).put(message, put_job)
 
         try:
-            self._site.send_once(partial(making_room, self._site, put), message["headers"].get("id"))
+            self._cluster.send_once(partial(making_room, self._cluster, put), message["headers"].get("id"))
         except (MessageTooLarge, MaybeSent, DictFull, DiskFull, TooManyQueues) as error:
             note_refused_retry(message["headers"], error)
             raise
 
     # -- receiving ----------------------------------------------------------------------------------------------------
 
-    def _started(self) -> Prefetcher:
+    def _ensure_prefetcher(self) -> Prefetcher:
         if self._prefetcher is None:
-            d = self._lasting_dict()
-            self._room(0)  # creates `qos`, before another thread can
-            self._prefetcher = prefetcher_of(d, self._site.ttl, self._room, self._wake, self._priority_of)
+            d = self._pinned_dict()
+            self._prefetch_room(0)  # creates `qos`, before another thread can
+            self._prefetcher = prefetcher_of(d, self._cluster.ttl, self._prefetch_room, self._wake, self._priority_of)
             self._eta_limit = EtaLimit(d) if has_token(d) else None
         return self._prefetcher
 
     def _priority_of(self, text: str) -> int:
         return int(self._get_message_priority(_decode(text)))
 
-    def _room(self, held: int) -> int:
+    def _prefetch_room(self, held: int) -> int:
+        """Return how many more messages this channel may take while it has `held` unacknowledged ones."""
         if "can_consume" in vars(self.qos):  # replaced by Celery for `worker_disable_prefetch`
             return int(self.qos.can_consume())
         return max(int(self.qos.prefetch_count) - held, 0) if self.qos.prefetch_count else BATCH_MAX
@@ -367,16 +372,16 @@ class ReplidictChannel(virtual.Channel):
         self._wake()
 
     def _subscribe(self, prefix: str) -> None:
-        self._call_for_jobs(lambda _: self._started().subscribe(prefix))
+        self._call_for_jobs(lambda _: self._ensure_prefetcher().subscribe(prefix))
 
     def _call_for_jobs(self, function: Callable[[Dict], T]) -> T:
         """Call a function that asks for jobs, which creates their queue."""
-        return self._site.call(partial(making_room, self._site, function), wait_out_outage=False)
+        return self._cluster.call(partial(making_room, self._cluster, function), wait_out_outage=False)
 
     def _order_queues(self) -> None:
-        if self._prefetcher is not None and self._order in ("priority", "sorted"):
+        if self._prefetcher is not None and self._queue_order in ("priority", "sorted"):
             by_name = sorted(self._consumed, key=self._consumed.__getitem__)
-            self._prefetcher.prefer(by_name if self._order == "sorted" else self._consumed)
+            self._prefetcher.prefer(by_name if self._queue_order == "sorted" else self._consumed)
 
     @contextmanager
     def taking_replies(self) -> Iterator[None]:
@@ -385,7 +390,7 @@ class ReplidictChannel(virtual.Channel):
         with ExitStack() as stack:
             for prefix in list(self.reply_queues):
                 self._subscribe(prefix)
-                stack.callback(self._started().unsubscribe, prefix)
+                stack.callback(self._ensure_prefetcher().unsubscribe, prefix)
             yield
 
     @property
@@ -435,20 +440,20 @@ class ReplidictChannel(virtual.Channel):
         try:
             return None if self._prefetcher is None else self._prefetcher.take()
         except TooManyQueues:  # a request was to create its queue again
-            if not self._site.call(partial(evict_reply_queues, self._site), wait_out_outage=False):
+            if not self._cluster.call(partial(evict_reply_queues, self._cluster), wait_out_outage=False):
                 raise
             return None
 
     def _accept(self, job: Prefetched, queue: str, no_ack: bool) -> Payload | None:
         """Return a job's message, or None if the job was set aside."""
-        prefetcher = self._started()
+        prefetcher = self._ensure_prefetcher()
         try:
             payload = _parse(job.value())
             if self._eta_limit is not None and (delay := self._eta_limit.delay_of(payload, len(self._jobs))):
                 prefetcher.give_back(job, delay, count=False)
                 return None
-            if (chunks := chunks_of(payload)) is not None:
-                payload = self._joined(job, queue, payload)
+            if (chunks_id := chunks_of(payload)) is not None:
+                payload = self._read_chunks(job, queue, payload)
         except (ValueError, TypeError, LookupError) as error:
             logger.error("a job of %r is not a message of Celery, and is marked as failed: %r", job.prefix, error)
             prefetcher.fail(job, f"not a message of Celery: {error!r}")
@@ -456,8 +461,8 @@ class ReplidictChannel(virtual.Channel):
         if job.attempts > 1:
             payload["properties"]["delivery_info"]["redelivered"] = True
         tag = payload["properties"]["delivery_tag"]
-        if chunks is not None:
-            self._chunks[tag] = queue, chunks
+        if chunks_id is not None:
+            self._chunks[tag] = queue, chunks_id
         if no_ack:
             prefetcher.finish(job)
             self._remove_chunks(tag)
@@ -465,27 +470,29 @@ class ReplidictChannel(virtual.Channel):
             self._jobs[tag] = job
         return payload
 
-    def _joined(self, job: Prefetched, queue: str, stub: Payload) -> Payload:
+    def _read_chunks(self, job: Prefetched, queue: str, stub: Payload) -> Payload:
         """Return the message that a stub stands for, or the stub if a chunk is missing."""
         try:
-            text = QueueChunks(self._site, self._lasting_dict(), queue).read(stub)
+            text = QueueChunks(self._cluster, self._pinned_dict(), queue).read(stub)
         except ReplidictError:
-            self._started().give_back(job, count=False)
+            self._ensure_prefetcher().give_back(job, count=False)
             raise
         return stub if text is None else _parse(text)
 
     def _remove_chunks(self, tag: str) -> None:
         if tag in self._chunks:
-            queue, chunks = self._chunks.pop(tag)
+            queue, chunks_id = self._chunks.pop(tag)
             with suppress(ReplidictError):  # they expire
-                QueueChunks(self._site, self._site.open(), queue).remove([chunks])
+                QueueChunks(self._cluster, self._cluster.open(), queue).remove([chunks_id])
 
     @override
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
         def take(_: Dict) -> Payload:
             if (payload := self._broadcast_for(queue)) is not None:
                 return payload
-            while self._has_jobs(queue) and (job := self._started().take_now(self._prefix(queue))) is not None:
+            while (
+                self._has_jobs(queue) and (job := self._ensure_prefetcher().take_now(self._prefix(queue))) is not None
+            ):
                 if (payload := self._accept(job, queue, no_ack=False)) is not None:
                     return payload
             raise Empty
@@ -517,15 +524,19 @@ class ReplidictChannel(virtual.Channel):
 
     def has_lost(self, delivery_tag: str) -> bool:
         """Whether an unacknowledged message may have gone to another consumer."""
-        return bool(self.closed) or (delivery_tag in self._jobs and self._started().has_lost(self._jobs[delivery_tag]))
+        return bool(self.closed) or (
+            delivery_tag in self._jobs and self._ensure_prefetcher().has_lost(self._jobs[delivery_tag])
+        )
 
     def _settle(self, tag: str, end: Callable[[Prefetcher, Prefetched], None]) -> None:
         """Acknowledge or reject a message. `end` finishes its job, or gives it back to the queue."""
         self.qos.ack(tag)
         if (job := self._jobs.pop(tag, None)) is not None:
-            is_done = end is Prefetcher.finish and tag in self._chunks and not self._started().has_lost(job)
-            end(self._started(), job)
-            if is_done:
+            must_remove_chunks = (
+                end is Prefetcher.finish and tag in self._chunks and not self._ensure_prefetcher().has_lost(job)
+            )
+            end(self._ensure_prefetcher(), job)
+            if must_remove_chunks:
                 self._remove_chunks(tag)
             self._chunks.pop(tag, None)
             if self.step():
@@ -536,10 +547,10 @@ class ReplidictChannel(virtual.Channel):
         if not self.closed and self._prefetcher is not None and self._pid == os.getpid():
             for prefix in self._consumed:
                 self._prefetcher.unsubscribe(prefix)
-            lost = {tag: job for tag, job in list(self._jobs.items()) if self._prefetcher.has_lost(job)}
+            lost_jobs = {tag: job for tag, job in list(self._jobs.items()) if self._prefetcher.has_lost(job)}
             self.basic_recover()
             if self.connection.accepts_acks_after_loss:
-                self._jobs = lost
+                self._jobs = lost_jobs
             self._prefetcher.close()
         super().close()
 

@@ -17,86 +17,87 @@ from typing import Any
 
 from replidict import LockLost
 from replidict.api.for_adapters import BlindWrite, Lookup
-from replidict.contrib.celery.site import OUTAGE_MAX, PAGE, ClusterUnavailable, Dict, Site
+from replidict.contrib.celery.site import OUTAGE_MAX, PAGE, ClusterAccess, ClusterUnavailable, Dict
 
 
 class Chord:
     """The keys of one chord. It expires if nothing happens for `lifetime` seconds, unless that is None."""
 
-    def __init__(self, site: Site, group_id: str, lifetime: float | None) -> None:
-        self._site = site
-        self._prefix = site.folder("chords", str(group_id))
-        self._count, self._size, self._shape, self._parts = (
+    def __init__(self, cluster: ClusterAccess, group_id: str, lifetime: float | None) -> None:
+        self._cluster = cluster
+        self._prefix = cluster.folder("chords", str(group_id))
+        self._count_key, self._size_key, self._shape_key, self._parts_prefix = (
             self._prefix + name for name in ("count", "size", "shape", "parts/")
         )
         self._ttl = 2 * lifetime if lifetime else None
 
     def size(self) -> int | None:
         """Return the number of parts, or None if it is not known yet."""
-        return self._site.call(lambda d: d.get(self._size, linearizable=True))
+        return self._cluster.call(lambda d: d.get(self._size_key, linearizable=True))
 
     def set_size(self, size: int) -> None:
         """Record how many parts there are. Celery does that just before it sends the last one."""
-        self._change({self._size: (size, self._ttl)}, 0)
+        self._change({self._size_key: (size, self._ttl)}, count_change=0)
 
     def set_shape(self, shape: list[Any]) -> None:
         """Record the ids of a header with nested groups, as nested lists."""
-        self._change({self._shape: (shape, self._ttl)}, 0)
+        self._change({self._shape_key: (shape, self._ttl)}, count_change=0)
 
     def expect_another(self) -> None:
         """Wait for one more part than the size says."""
-        self._change({}, -1)
+        self._change({}, count_change=-1)
 
-    def _change(self, values: dict[str, tuple[Any, float | None]], count: int) -> None:
-        self._site.call(BlindWrite({}, values, {self._count: count}).commit)
-        self._site.call(self._check)
+    def _change(self, values: dict[str, tuple[Any, float | None]], count_change: int) -> None:
+        self._cluster.call(BlindWrite({}, values, {self._count_key: count_change}).commit)
+        self._cluster.call(self._renew_and_check)
 
     def adding(self, task_id: str, part: str | bytes) -> BlindWrite:
         """Return the write that stores and counts a part, unless this task has already done that."""
-        key = f"{self._parts}{task_id}"
-        return BlindWrite({key: None}, {key: (part, self._ttl)}, {self._count: 1})
+        key = f"{self._parts_prefix}{task_id}"
+        return BlindWrite({key: None}, {key: (part, self._ttl)}, {self._count_key: 1})
 
     def finish_if_complete(self, send: Callable[[list[Any], int, list[Any] | None], object]) -> None:
-        """If all parts are there, call `send` with them, the size and the shape, and remove the chord (rule 2)."""
+        """If all parts are there, call `send` with them, the size and the shape, and remove the chord."""
         is_sent = False
 
         def finish(d: Dict) -> None:
             nonlocal is_sent
-            if not self._check(d):
+            if not self._renew_and_check(d):
                 return
-            lock = d.lock(self._prefix, ttl=self._site.ttl)
+            lock = d.lock(self._prefix, ttl=self._cluster.ttl)
             if not lock.acquire(timeout=OUTAGE_MAX):
                 raise ClusterUnavailable(f"the lock {self._prefix!r} was not free within {OUTAGE_MAX:g} s")
             try:
-                found = dict(d.scan(self._prefix))
-                if self._size not in found:
+                stored = dict(d.scan(self._prefix))
+                if self._size_key not in stored:  # another worker has finished the chord
                     return
-                parts = [key for key in found if key.startswith(self._parts)]
+                part_keys = [key for key in stored if key.startswith(self._parts_prefix)]
                 if not is_sent:  # this function is repeated if the removal fails
-                    send([found[key] for key in parts], found[self._size], found.get(self._shape))
+                    send([stored[key] for key in part_keys], stored[self._size_key], stored.get(self._shape_key))
                     is_sent = True
-                keys = [self._size, self._count, self._shape, *parts]
+                keys = [self._size_key, self._count_key, self._shape_key, *part_keys]
                 for start in range(0, len(keys), PAGE):
                     d.delete_many(keys[start : start + PAGE])
             finally:
                 with suppress(LockLost):
                     lock.release()
 
-        self._site.call(finish, wait_out_outage=True)
+        self._cluster.call(finish, wait_out_outage=True)
 
-    def _check(self, d: Dict) -> bool:
-        """Renew the keys if that is due (rule 3), and return whether all parts are there. This follows a write of the
-        same process, so a plain read is recent enough."""
-        found = Lookup(d, False, None).keys([self._count, self._size])
-        count = found.get(self._count)
-        size = found.get(self._size)
+    def _renew_and_check(self, d: Dict) -> bool:
+        """Return whether all parts are there. If not, renew the keys once half of their ttl is over. This follows a
+        write of the same process, so a plain read is recent enough."""
+        lookup = Lookup(d, linearizable=False, timeout=None)
+        stored = lookup.keys([self._count_key, self._size_key])
+        count = stored.get(self._count_key)
+        size = stored.get(self._size_key)
         if count is None:
             return False
         if size is not None and count.value() >= size.value():
             return True
         if self._ttl is not None and (count.ttl or 0) < self._ttl / 2:
-            d.expire(self._count, self._ttl)
+            d.expire(self._count_key, self._ttl)
             if count.ttl is not None:  # otherwise the chord is new
-                for key in Lookup(d, False, None).under(self._prefix):
+                for key in lookup.under(self._prefix):
                     d.expire(key, self._ttl)
         return False

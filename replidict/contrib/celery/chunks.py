@@ -23,7 +23,7 @@ from kombu.utils import json
 
 from replidict import NotCommitted, ReplidictError
 from replidict.contrib.celery.etas import seconds_until_eta
-from replidict.contrib.celery.site import Dict, Site, is_in_task
+from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
 from replidict.errors import ValueTooLarge
 
 Payload: TypeAlias = dict[str, Any]
@@ -78,23 +78,23 @@ def chunks_of(payload: Payload) -> str | None:
 class QueueChunks:
     """The chunks of the messages in one queue."""
 
-    def __init__(self, site: Site, d: Dict, queue: str) -> None:
-        self._site = site
+    def __init__(self, cluster: ClusterAccess, d: Dict, queue: str) -> None:
+        self._cluster = cluster
         self._d = d
         self._queue = queue
 
     def _folder(self, *name: str) -> Dict:
-        return self._d.sub(self._site.folder("pieces", self._queue, *name))
+        return self._d.sub(self._cluster.folder("pieces", self._queue, *name))
 
     def put(self, message: Payload, put_job: Callable[[str], object]) -> None:
         """Store the chunks of a message, and call `put_job` with its stub."""
-        name = uuid.uuid4().hex
-        folder = self._folder(name)
-        text = json.dumps(message | {"headers": message["headers"] | {HEADER: name}})
+        chunks_id = uuid.uuid4().hex
+        folder = self._folder(chunks_id)
+        text = json.dumps(message | {"headers": message["headers"] | {HEADER: chunks_id}})
         ttl = LIFETIME + min(max(seconds_until_eta(message), 0), 1000 * LIFETIME)
         try:
             write_in_chunks(text, lambda start, chunk: folder.set(str(start), chunk, ttl=ttl))
-            put_job(json.dumps(_stub_of(message) | {"pieces": name, "length": len(text)}))
+            put_job(json.dumps(_stub_of(message) | {"pieces": chunks_id, "length": len(text)}))
         except (NotCommitted, ValueTooLarge):
             with suppress(ReplidictError):  # they expire
                 folder.clear()
@@ -117,13 +117,13 @@ class QueueChunks:
 
     def destroy_queue(self) -> None:
         """Remove the queue with its jobs and all their chunks."""
-        self._d.queue(self._site.folder("queues", self._queue)).destroy()
+        self._d.queue(self._cluster.folder("queues", self._queue)).destroy()
         if self._folder():
             self._folder().clear()
 
 
 def _stub_of(message: Payload) -> Payload:
-    """Return a small message with the same id and properties, which fails its task (rule 3)."""
+    """Return a small message with the same id and properties, which fails its task if the chunks can't be read."""
     task_id = message["headers"].get("id") or message["properties"].get("correlation_id")
     error = {"exc_module": "kombu.exceptions", "exc_type": "DecodeError", "exc_message": [UNREADABLE]}
     failure: Payload = {"task_id": task_id, "status": "FAILURE", "result": error, "traceback": None, "children": []}

@@ -14,7 +14,7 @@ from typing import TypeVar
 from replidict import DictFull, DiskFull
 from replidict.api.for_adapters import wall_times
 from replidict.contrib.celery.chunks import QueueChunks
-from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.contrib.entries import LONGEST
 from replidict.errors import TooManyQueues
 
@@ -44,9 +44,9 @@ def is_reply_queue(name: str, auto_delete: bool) -> bool:
     return auto_delete and _UUID.fullmatch(name) is not None
 
 
-def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
+def renew_reply_queue(cluster: ClusterAccess, name: str, expires: float, d: Dict) -> None:
     """Keep a queue for `expires` seconds, or for ever if that is 0. A renewal also removes queues that have expired."""
-    deadlines = d.sub(site.folder("reply-queues"))
+    deadlines = d.sub(cluster.folder("reply-queues"))
     lifetime = max(expires or LONGEST, LIFETIME_MIN)
     now = time.time()
     if deadlines.get(name, 0) >= now + 2 * lifetime - RENEW_EVERY:
@@ -54,46 +54,50 @@ def renew_reply_queue(site: Site, name: str, expires: float, d: Dict) -> None:
     sample = deadlines.scan(after=name, limit=CHECKED_MAX)  # names are hashes, so each caller starts elsewhere
     if len(sample) < CHECKED_MAX:
         sample += deadlines.scan(limit=CHECKED_MAX - len(sample))
-    others = {other: deadline for other, deadline in sample if other != name}
+    other_deadlines = {other_name: deadline for other_name, deadline in sample if other_name != name}
     # This machine's clock may be ahead, so it is trusted only as far as the latest renewal by another sender.
-    confirmed = min(now, max(others.values(), default=0) - 2 * lifetime)
-    undated = [other for other, deadline in others.items() if wall_times.is_unset(deadline, now)]
-    expired = [other for other, deadline in others.items() if deadline < confirmed and other not in undated]
-    for other in expired[:REMOVED_MAX]:
-        QueueChunks(site, d, other).destroy_queue()
-        deadlines.delete(other)
+    trusted_now = min(now, max(other_deadlines.values(), default=0) - 2 * lifetime)
+    undated = [other_name for other_name, deadline in other_deadlines.items() if wall_times.is_unset(deadline, now)]
+    expired = [
+        other_name
+        for other_name, deadline in other_deadlines.items()
+        if deadline < trusted_now and other_name not in undated
+    ]
+    for other_name in expired[:REMOVED_MAX]:
+        QueueChunks(cluster, d, other_name).destroy_queue()
+        deadlines.delete(other_name)
     with suppress(DictFull, DiskFull):  # results must stay readable
         deadlines.update(dict.fromkeys([name, *undated], now + 2 * lifetime))
 
 
-def forget_reply_queue(site: Site, name: str, d: Dict) -> None:
+def forget_reply_queue(cluster: ClusterAccess, name: str, d: Dict) -> None:
     """Cancel the expiry of a queue that has turned out to be the program's own."""
-    d.delete(site.folder("reply-queues") + name)
+    d.delete(cluster.folder("reply-queues") + name)
 
 
-def making_room(site: Site, function: Callable[[Dict], T], d: Dict) -> T:
+def making_room(cluster: ClusterAccess, function: Callable[[Dict], T], d: Dict) -> T:
     """Call a function that may create a queue. While the token has too many, evict reply queues and call it again."""
     while True:
         try:
             return function(d)
         except TooManyQueues:
-            if not evict_reply_queues(site, d):
+            if not evict_reply_queues(cluster, d):
                 raise
 
 
-def evict_reply_queues(site: Site, d: Dict) -> bool:
+def evict_reply_queues(cluster: ClusterAccess, d: Dict) -> bool:
     """Remove some of the reply queues that were used longest ago, and return whether there were any. Empty ones go
     first, because a later result creates its queue again."""
     d.barrier()
-    queues = d.sub(site.folder("queues"))
+    queues = d.sub(cluster.folder("queues"))
     unread = {prefix.removesuffix("/"): sum(counts) for prefix, counts in queues.queues().items()}
-    deadlines = d.sub(site.folder("reply-queues")).get_many(unread)
+    deadlines = d.sub(cluster.folder("reply-queues")).get_many(unread)
     older_half = sorted(deadlines, key=deadlines.__getitem__)[: (len(deadlines) + 1) // 2]
     victims = [name for name in older_half if not unread[name]] or older_half
     del victims[min(len(deadlines) // 10 + 1, EVICTED_MAX) :]
     for name in victims:
         if unread[name] or not any(queues.queue(f"{name}/").counts()):  # a result may just have arrived
-            QueueChunks(site, d, name).destroy_queue()
+            QueueChunks(cluster, d, name).destroy_queue()
     if dropped := sum(unread[name] for name in victims):
         logger.warning(
             "%d unread results of rpc:// were dropped, because the token has too many queues. Use ignore_result=True "

@@ -13,7 +13,7 @@ from typing import Any
 from kombu.exceptions import KombuError
 
 from replidict import DictFull
-from replidict.contrib.celery.site import Dict, Site, logger
+from replidict.contrib.celery.site import ClusterAccess, Dict, logger
 from replidict.contrib.quota import ensure_quota
 
 SHARE = 4
@@ -33,23 +33,23 @@ SAMPLE = 20
 
 
 class ResultQuota:
-    """The quota of a site's results."""
+    """The quota of the results under one URL."""
 
-    def __init__(self, site: Site) -> None:
-        self._site = site
-        self._prefix = site.folder("results")
-        self._max_bytes = site.max_bytes
+    def __init__(self, cluster: ClusterAccess) -> None:
+        self._cluster = cluster
+        self._prefix = cluster.folder("results")
+        self._max_bytes = cluster.max_bytes
         self._check_at = 0.0
         self._bytes_until_check = 0.0
 
     def ensure(self) -> None:
         """Set the quota, unless that has been done."""
-        d = self._site.open()
+        d = self._cluster.open()
         if self._max_bytes is None:
             d.barrier()
             self._max_bytes = (d.status().max_dict_bytes or 0) // SHARE or None  # a new cluster has no limit yet
         if self._max_bytes is not None:
-            ensure_quota(d, self._prefix, self._max_bytes, replace=self._site.max_bytes is not None)
+            ensure_quota(d, self._prefix, self._max_bytes, replace=self._cluster.max_bytes is not None)
 
     def before_write(self, d: Dict, size: int, decode: Callable[[Any], Any]) -> None:
         """Call this before a result of `size` bytes is stored."""
@@ -62,7 +62,7 @@ class ResultQuota:
         self._bytes_until_check = (quota.max_bytes if quota else self._max_bytes or 0) / CHECKS_PER_QUOTA
         if quota is None or not quota.evicted or quota.used_bytes + size < 0.9 * quota.max_bytes:
             return
-        key = self._site.prefix + "warned-of-eviction"
+        key = self._cluster.prefix + "warned-of-eviction"
         with suppress(DictFull):
             if key not in d and d.add(key, True, ttl=WARN_EVERY):
                 logger.warning(
@@ -84,4 +84,4 @@ class ResultQuota:
 
 
 quota_of = lru_cache(maxsize=64)(ResultQuota)
-"""Returns the quota that all backends of a site share."""
+"""Returns the quota that all backends with the same URL share."""

@@ -12,7 +12,7 @@ from celery import current_task
 
 from replidict import DictFull, Quota
 from replidict.contrib.celery.result_quota import SHARE
-from replidict.contrib.celery.site import Dict, Site, is_in_task
+from replidict.contrib.celery.site import ClusterAccess, Dict, is_in_task
 
 SENDER_SHARE = 0.9
 """How much of the dict's limit may be in use, or be reserved for results, when a program sends a message."""
@@ -41,9 +41,9 @@ expected_quotas: dict[str, int | None] = {}
 class RoomCheck:
     """The check for one channel."""
 
-    def __init__(self, site: Site) -> None:
-        self._results = site.folder("results")
-        self._queues = site.folder("queues")
+    def __init__(self, cluster: ClusterAccess) -> None:
+        self._results = cluster.folder("results")
+        self._queues = cluster.folder("queues")
         self._bytes_until_check = 0
 
     def before_put(self, d: Dict, queue: str, size: int) -> None:

@@ -1,4 +1,4 @@
-"""`Site`: opens the dict of a Celery URL, names its keys, and converts its errors, for the broker and the backend.
+"""`ClusterAccess`: opens the dict of a Celery URL, names its keys, and converts its errors for Celery.
 
 The keys under the prefix:
 
@@ -83,8 +83,8 @@ class MessageTooLarge(EncodeError, EncodingError):
     """A message or a result exceeds `max_value_bytes`. Celery marks a task as failed after an `EncodeError`."""
 
 
-class Site:
-    """What all connections and backends of a process with the same URL share."""
+class ClusterAccess:
+    """Opens and calls the dict of one URL. All connections and backends of a process with that URL share it."""
 
     def __init__(self, url: str, namespace: str) -> None:
         if not is_url(url):
@@ -96,8 +96,8 @@ class Site:
         self.ttl: float = settings.pop("ttl", 10.0)
         if not 1 <= self.ttl <= 3600:
             raise ValueError(f"ttl={self.ttl:g}: must be a number of seconds from 1 to 3600")
-        copied = prefixes_to_copy(settings.get("copy", False))
-        settings["copy"] = copied is None or [*copied, self.folder("routes")]
+        copied_prefixes = prefixes_to_copy(settings.get("copy", False))
+        settings["copy"] = copied_prefixes is None or [*copied_prefixes, self.folder("routes")]
         self._opener = opener(None, self.prefix, settings, None)
         self._was_open = False
         self._timeout: float = settings.get("timeout", 10.0)
@@ -208,13 +208,14 @@ class Site:
         return error if is_refusal else ClusterUnavailable(str(error))
 
 
-_site = lru_cache(maxsize=64)(Site)
+_cached_access = lru_cache(maxsize=64)(ClusterAccess)
 
 
-def site_of(url: str | None, transport_options: Mapping[str, Any] | None) -> Site:
-    """Return the site of a URL. Celery creates a backend for each thread or greenlet, so sites are cached."""
+def cluster_of(url: str | None, transport_options: Mapping[str, Any] | None) -> ClusterAccess:
+    """Return the `ClusterAccess` of a URL. It is cached, because Celery creates a backend for each thread or
+    greenlet."""
     try:
-        return _site(url or "", (transport_options or {}).get("global_keyprefix") or "")
+        return _cached_access(url or "", (transport_options or {}).get("global_keyprefix") or "")
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"Celery's replidict: URL is invalid: {error}") from None
 

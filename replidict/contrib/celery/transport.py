@@ -20,7 +20,7 @@ from typing_extensions import override
 from replidict import ReplicatedDict, ReplidictError, __version__
 from replidict.contrib.celery.broadcasts import BroadcastListener
 from replidict.contrib.celery.channel import ReplidictChannel
-from replidict.contrib.celery.site import ClusterUnavailable, Site, masked, site_of
+from replidict.contrib.celery.site import ClusterAccess, ClusterUnavailable, cluster_of, masked
 from replidict.contrib.celery.unused_settings import check_broker
 from replidict.contrib.celery.waiting import READ_WITHIN
 from replidict.contrib.celery.worker import adapt_worker
@@ -62,13 +62,13 @@ class ReplidictTransport(virtual.Transport):
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # the event loop reads the first one
 
     @cached_property
-    def site(self) -> Site:
+    def cluster(self) -> ClusterAccess:
         """The dict and the keys of this connection's URL."""
         if len(set(self.client.alt)) > 1:
             raise ImproperlyConfigured("give one broker URL with all nodes: replidict://?connect=HOST:PORT,HOST:PORT")
         self.client.cycle = None  # kombu can't switch to such a URL, not even in a list of one
         check_broker(self.client)
-        return site_of(self.client.hostname, self.client.transport_options)
+        return cluster_of(self.client.hostname, self.client.transport_options)
 
     @override
     def driver_version(self) -> str:
@@ -80,8 +80,8 @@ class ReplidictTransport(virtual.Transport):
 
     @override
     def establish_connection(self) -> Any:
-        self.site.check_available()
-        self.site.call(ReplicatedDict.barrier)
+        self.cluster.check_available()
+        self.cluster.call(ReplicatedDict.barrier)
         return super().establish_connection()
 
     @override
@@ -111,12 +111,12 @@ class ReplidictTransport(virtual.Transport):
         """Deliver one message, if there is one. Control commands come before tasks."""
         try:
             takers = (ReplidictChannel.next_broadcast, ReplidictChannel.next_job)
-            found = next(filter(None, (take(channel) for take in takers for channel in self.channels)), None)
+            delivery = next(filter(None, (take(channel) for take in takers for channel in self.channels)), None)
         except ReplidictError as error:
-            raise self.site.convert(error) from None
-        if found is not None:
-            self._deliver(*found)
-        return found is not None
+            raise self.cluster.convert(error) from None
+        if delivery is not None:
+            self._deliver(*delivery)
+        return delivery is not None
 
     def _step(self) -> None:
         for channel in self.channels:
@@ -141,7 +141,7 @@ class ReplidictTransport(virtual.Transport):
     def _deliver_by(self, deadline: float, awaiting_replies: list[ReplidictChannel]) -> None:
         """Deliver one message, or raise `TimeoutError`. A request for replies ends with this call, so it gets time for
         its answer, however near the deadline is."""
-        extended = max(deadline, time.monotonic() + READ_WITHIN)
+        reply_deadline = max(deadline, time.monotonic() + READ_WITHIN)
         while True:
             self._woken.clear()
             if self._deliver_next() or self._is_interrupted:
@@ -150,9 +150,9 @@ class ReplidictTransport(virtual.Transport):
                 return
             self._step()
             is_asking = any(channel.is_asking for channel in awaiting_replies)
-            if (left := (extended if is_asking else deadline) - time.monotonic()) <= 0:
+            if (seconds_left := (reply_deadline if is_asking else deadline) - time.monotonic()) <= 0:
                 raise TimeoutError("no message has arrived")
-            self._woken.wait(min(left, CHECK_EVERY))
+            self._woken.wait(min(seconds_left, CHECK_EVERY))
 
     @override
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:

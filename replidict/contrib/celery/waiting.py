@@ -13,7 +13,7 @@ from celery import exceptions
 
 from replidict import HistoryLost, ReplidictError
 from replidict.api.for_adapters import Lookup, NewValues
-from replidict.contrib.celery.site import OUTAGE_MAX, RETRY_AFTER, ClusterUnavailable, Dict, Site
+from replidict.contrib.celery.site import OUTAGE_MAX, RETRY_AFTER, ClusterAccess, ClusterUnavailable, Dict
 
 WATCHES_MAX = 100
 """A caller that waits for more results than this watches all results, instead of each of its own."""
@@ -31,13 +31,13 @@ class StateWait:
 
     def __init__(
         self,
-        site: Site,
+        cluster: ClusterAccess,
         keys: Collection[str],
         timeout: float | None,
         interval: float,
         on_interval: Callable[[], object] | None,
     ) -> None:
-        self._site = site
+        self._cluster = cluster
         self._keys = keys
         self._interval = interval
         self._on_interval = on_interval
@@ -51,7 +51,7 @@ class StateWait:
         while self._keys:
             d = None
             try:
-                d = self._site.open()
+                d = self._cluster.open()
                 with closing(self._follow(d)) as values:
                     for key, revision, value in values:
                         if key in self._keys and revision > self._revisions.get(key, 0):
@@ -60,21 +60,21 @@ class StateWait:
             except HistoryLost:
                 self._pause(0)
             except ReplidictError as error:
-                if not self._site.is_temporary(error, d):
-                    raise self._site.convert(error) from None
+                if not self._cluster.is_temporary(error, d):
+                    raise self._cluster.convert(error) from None
                 self._woken.clear()
                 self._pause(RETRY_AFTER)
 
     def _follow(self, d: Dict) -> Generator[tuple[str, int, Any]]:
         """Yield the key, revision and value of each current state, and then of each change."""
-        are_many = len(self._keys) > WATCHES_MAX
+        watches_all = len(self._keys) > WATCHES_MAX
         with ExitStack() as stack:
             watches = [
-                stack.enter_context(closing(NewValues(d, key, self._woken.set, are_many)))
-                for key in ([self._site.folder("results")] if are_many else self._keys)
+                stack.enter_context(closing(NewValues(d, key, self._woken.set, is_prefix=watches_all)))
+                for key in ([self._cluster.folder("results")] if watches_all else self._keys)
             ]
             seconds = min(max(self._deadline - time.monotonic(), READ_WITHIN), OUTAGE_MAX)
-            for key, stored in Lookup(d, False, seconds).keys(list(self._keys)).items():
+            for key, stored in Lookup(d, linearizable=False, timeout=seconds).keys(list(self._keys)).items():
                 yield key, stored.revision, stored.value()
             while self._keys:
                 self._woken.clear()

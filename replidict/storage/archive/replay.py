@@ -90,7 +90,7 @@ class Replay(StateMachine):
         super().__init__(codec, _NEVER)
         loading_share = 0 if base is BEGINNING else 0.5
         self.source = source
-        self._progress = share_of(progress, loading_share, 1)
+        self._report_progress = share_of(progress, loading_share, 1)
         try:
             state, self.term = source.load(base, share_of(progress, 0, loading_share))
         except StorageError as error:
@@ -189,14 +189,14 @@ class Replay(StateMachine):
                         after_entry()
                 self._move_to_file(self.take_changes())
                 self.take_events()  # drop them, or they would pile up in memory
-                self._progress((self.applied_index - first) / (last - first))
+                self._report_progress((self.applied_index - first) / (last - first))
         if self.coordination.queues.series:
             adopt_new(self, self._changes.rows)  # `_AtLimit` may have interrupted a batch before it did this
         self.settled = self._revision
         self.take_changes()  # nobody needs the remaining changes and events, so drop them
         self.take_events()
         self.source.check_owner(Owner(identity_in(self.system_rows)), f"the first segment of {self.source.name}")
-        self._progress(1.0)
+        self._report_progress(1.0)
 
     def _move_to_file(self, changes: Changes) -> None:
         """Move the new values out of memory, if the state is large."""

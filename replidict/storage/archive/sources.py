@@ -380,9 +380,8 @@ class _NodeContents(Contents):
         # Read the entries that only the Raft log has.
         tail_after = next((last for first, last in _spans(segments) if first <= log_start + 1 <= last), log_start)
         self._tail = _intact_entries(db, tail_after, committed)
-        if (
-            tail_after + len(self._tail) < applied.index
-        ):  # continue from the state table, which includes the damaged entry
+        if tail_after + len(self._tail) < applied.index:
+            # An applied entry is damaged. Continue from the state table, which includes it.
             self._note_damaged(tail_after + len(self._tail) + 1, may_lack_writes=False)
             log_start = applied.index
             tail_after = log_start

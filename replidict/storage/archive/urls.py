@@ -196,15 +196,13 @@ class _FileSystem:
             elif re.search(r"&\w+=", path):
                 yield "what follows & is read as a part of the path: put ? before the first option"
         names = [pair.partition("=")[0] for pair in (match[4] or "").split("&") if pair]
-        driver_options = _options_of(self.protocol)
+        known_names = _options_of(self.protocol)
         for name, count in Counter(names).items():
             if count > 1:
                 yield f"{name}= is repeated, and only the last one counts: remove the others"
             elif self._options[name] != _parse_option(name, _query(match[4])[name]):
                 yield f"{name}= is ignored, because the URL has credentials before its host: remove one of them"
-            elif name not in driver_options and (
-                similar := get_close_matches(name.lower(), driver_options, 1, cutoff=0.8)
-            ):
+            elif name not in known_names and (similar := get_close_matches(name.lower(), known_names, 1, cutoff=0.8)):
                 yield f"the driver may ignore {name}=. Did you mean {similar[0]}=?"
 
     def _connect(self) -> tuple[Any, str]:

@@ -13,7 +13,7 @@ from celery.app.task import Context
 
 from replidict import DictFull, NotCommitted, ReplicatedDict
 from replidict.contrib.celery import waiting
-from replidict.contrib.celery.site import site_of
+from replidict.contrib.celery.site import cluster_of
 from tests.contrib.celery.shop import TIMEOUT, app_for
 
 pytestmark = pytest.mark.slow
@@ -109,7 +109,7 @@ def test_waiting_is_not_for_errors_that_stay(url, tmp_path):
     (tmp_path / "secret").write_text("another secret of a sufficient length")
     with pytest.raises(ConnectionError, match="secret"):
         app_for(url).AsyncResult("task").get(TIMEOUT)
-    site_of(embedded := f"replidict://{tmp_path}/own?share=false", {}).open().close()
+    cluster_of(embedded := f"replidict://{tmp_path}/own?share=false", {}).open().close()
     with pytest.raises(ConnectionError, match="closed"):
         app_for(embedded).backend.mark_as_done("task", 1)
 

@@ -142,7 +142,7 @@ def test_an_emptied_queue_outranks_no_other(node, connection):
         wait_until(
             lambda: channel.step() and waiting_requests(node) == 3, "it has that message, and waits behind its rival"
         )
-        connection.transport.site.open().barrier()
+        connection.transport.cluster.open().barrier()
         receiver.consumer.qos(prefetch_count=1)
         channel._prefetcher._send_soon()
         assert rival.next().payload == 2
@@ -255,7 +255,7 @@ def test_a_lost_lease_is_a_connection_error_only_with_messages(node, connection)
     """If a worker's lease ends while it holds messages, it gets a connection error, so that Celery drops those tasks.
     There is no error if it holds none, or if just one job is cancelled."""
     receiver = Receiver(connection, "a")
-    copy = copy_of(connection.transport.site.open())
+    copy = copy_of(connection.transport.cluster.open())
     receiver.run_until(lambda: waiting_requests(node) == 1)
 
     # The lease ends while the worker holds no message.
@@ -283,7 +283,7 @@ def test_a_late_acknowledgement_still_ends_its_task(node, token_url, connection,
     ConsumerStep(consumer).start(consumer)
     send(connection, "a", 1, 2)
     done, _ = (connection.default_channel.basic_get("a") for _ in range(2))
-    copy = copy_of(d := connection.transport.site.open())
+    copy = copy_of(d := connection.transport.cluster.open())
     if loss == "unnoticed":
         end = EndLeases([*copy.leases._held])
         flush = done.channel._prefetcher._send
@@ -307,11 +307,11 @@ def test_another_adapter_does_not_take_the_jobs_away(node, url, monkeypatch):
     with Connection(url) as connection:
         send(connection, "a", 1)
         message = Receiver(connection, "a").next()
-        old = connection.transport.site.open()
+        old = connection.transport.cluster.open()
         ReplidictCache(url.replace("ttl=600", "copy=true")).set("key", 1)
         first = set(opened._replaced)
         wait_until(lambda: not first & set(opened._replaced), "the old dict's time is over")
-        assert connection.transport.site.open() is not old
+        assert connection.transport.cluster.open() is not old
         message.ack()
     assert not any(counts(node, "a"))
     wait_until(lambda: not opened._replaced, "the old dict is closed")

@@ -348,7 +348,7 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
     before = dict(archive.files)
     for _ in range(2):
         running.tidy()
-    assert archive.files == before and caplog.text.count("no longer get this cluster's part 0001-") == 1
+    assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
     assert read_part(archive, monkeypatch) == 2
     assert ("had begun: memory/0001-" in caplog.text) == (old_cluster == "writes")
 
