@@ -350,7 +350,7 @@ def test_readers_get_the_latest_part_while_the_old_cluster_runs(archive, node, m
         running.tidy()
     assert archive.files == before and caplog.text.count("and not this cluster's in 0001-") == 1
     assert read_part(archive, monkeypatch) == 2
-    assert ("had begun: memory/0001-" in caplog.text) == (old_cluster == "writes")
+    assert ("had started: memory/0001-" in caplog.text) == (old_cluster == "writes")
 
 
 def test_a_cluster_founded_over_an_unmounted_folder_does_not_hide_the_lost_one(archive, node, monkeypatch):
