@@ -83,24 +83,24 @@ class Deadlines(Generic[Record]):
         """Add or replace the record of an object."""
         self.entries[entry.number] = entry
         heapq.heappush(self._heap, entry)
-        self._changed()
+        self._update_earliest()
 
     def remove(self, number: int) -> None:
         """Remove an object's deadline, if it has one."""
         self.entries.pop(number, None)
-        self._changed()
+        self._update_earliest()
 
     def remove_all(self, numbers: Iterable[int]) -> None:
         """Remove the deadlines of those objects that have one."""
         for number in filter(self.entries.__contains__, numbers):
             del self.entries[number]
-        self._changed()
+        self._update_earliest()
 
     def load(self, entries: dict[int, Record]) -> None:
         """Replace all records. This takes ownership of `entries`."""
         self.entries = entries
         self._rebuild_heap()
-        self._changed()
+        self._update_earliest()
 
     def _rebuild_heap(self) -> None:
         heap = list(self.entries.values())
@@ -109,7 +109,7 @@ class Deadlines(Generic[Record]):
         self._heap = heap
         free(stale)
 
-    def _changed(self) -> None:
+    def _update_earliest(self) -> None:
         """Drop stale records from the top of the heap, and update `earliest` and `kinds_in_use`."""
         # Rebuild the heap while that is still faster than skipping its stale records.
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
@@ -128,9 +128,9 @@ class Deadlines(Generic[Record]):
         heap = self._heap
         candidates = [(heap[0], 0)] if heap else []  # walk down from the root: no record is earlier than its parent
         while candidates and candidates[0][0].at <= milliseconds:
-            entry, index = heapq.heappop(candidates)
-            if self.entries.get(entry.number) is entry:
-                yield entry.at, entry.number
+            record, index = heapq.heappop(candidates)
+            if self.entries.get(record.number) is record:
+                yield record.at, record.number
             for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
                 heapq.heappush(candidates, (heap[child], child))
 

@@ -70,13 +70,13 @@ class CoordinationState:
         """The requests for locks and jobs that were granted or have ended since the last `take_changes`."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
-        self.changed_earlier: dict[str, bytes | None] = {}
+        self.cleared_job_rows: dict[str, bytes | None] = {}
         """Rows of jobs that have changed since the last `take_changes`, encoded before their keys were cleared."""
         self.draining: set[str] = set()
         """The prefixes of the quotas that have keys left for a `Tick` to evict (see `size.eviction`)."""
         self.limit = sys.maxsize
         """`PER_ENTRY_MAX`, or no limit below feature level 4."""
-        self._budget = self.limit
+        self._end_leases_budget = self.limit
         self._has_level_4 = False
         self._has_level_5 = False
         self._has_level_6 = False
@@ -106,24 +106,29 @@ class CoordinationState:
     # -- commands and operations --------------------------------------------------------------------------------------
 
     def tick(self, tick: cmd.Tick) -> None:
-        """Advance the clock, and remove keys and leases that have expired."""
+        """Advance the clock, and remove keys and leases that have expired. Also delete some *orphans*: rows of
+        deadlines and jobs that were left behind when many keys were cleared."""
         if tick.milliseconds > self.clock.now:
             self.dirty.add("clock")
-        if tick.token > self.locks.token:  # the cluster was recovered or restored
+        if tick.token > self.locks.token:  # after a recovery or restore, skip what may have been handed out already
             self.locks.token = tick.token
             self.queues.skip()
             self.dirty.add("token")
         cleanup = self.due(tick.milliseconds)
         self.clock.now = self.clock.time_after(tick.milliseconds)
         self.expired += len(cleanup.keys) + len(cleanup.leases)
-        self._end(cleanup, "expire")
+        self._carry_out(cleanup, "expire")
         for position in self._orphans[-self.limit :]:
             self.leases.delete_orphan(position)
-            self.queues.dirty_jobs.add(position)
+            self.queues.dirty_jobs.add(position)  # there is no such job, so this deletes its row
         del self._orphans[-self.limit :]
 
     def due(self, milliseconds: int) -> Cleanup:
-        """Return what a `Tick` with this time would remove. This changes nothing."""
+        """Return what a `Tick` with this time would remove. This changes nothing.
+
+        One `Tick` handles at most `limit` keys, as many jobs, and the leases that fit within `limit`. A lease that is
+        too large for that is *split*: it loses only some of its keys and requests.
+        """
         clock = self.clock
         limit = self.limit
         now = clock.time_after(milliseconds)
@@ -132,50 +137,50 @@ class CoordinationState:
         due_keys = clock.keys.due(now)
         due_jobs = clock.jobs.due(now)
         jobs = [position for _, position in islice(due_jobs, limit)]
-        leases, split, all_leases_fit = self._fitting(lease for _, lease in clock.leases.due(now))
+        whole_leases, split_leases, all_leases_fit = self._leases_that_fit(lease for _, lease in clock.leases.due(now))
 
         # Keys expire in the order of their deadlines, whether that is their own or their lease's.
         by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
-        for lease in leases + split:
+        for lease in whole_leases + split_leases:
             deadline = clock.leases.get(lease) or 0
             by_deadline.append((deadline, self.leases.keys_of(lease, limit)))
         by_deadline.sort(key=lambda pair: pair[0])
         unique_keys = {key: None for _, keys in by_deadline for key in keys}
 
         is_last = all_leases_fit and next(due_keys, None) is None and next(due_jobs, None) is None
-        return Cleanup(list(unique_keys), leases, self._first_requests(split), jobs, is_last)
+        return Cleanup(list(unique_keys), whole_leases, self._requests_that_fit(split_leases), jobs, is_last)
 
-    def _size(self, lease: int) -> int:
+    def _lease_cost(self, lease: int) -> int:
         """Return how much a lease counts towards `limit`: one for itself, and one for each key and request."""
         requests = len(self.locks.requests_of(lease)) + len(self.queues.requests_of(lease))
         return 1 + len(self.leases.open[lease].keys) + requests
 
-    def _fitting(self, leases: Iterable[int]) -> tuple[list[int], list[int], bool]:
+    def _leases_that_fit(self, leases: Iterable[int]) -> tuple[list[int], list[int], bool]:
         """Choose which of these leases one log entry ends. Returns `(whole, split, all_fit)`.
 
         `whole` has the first leases that fit within `limit` together. If the very first lease is too large by itself,
-        it is in `split` instead, which is otherwise empty.
+        it must be ended over several entries, and is in the list `split` instead. Otherwise `split` is empty.
         """
-        fitting: list[int] = []
+        whole: list[int] = []
         room = self.limit
         for lease in leases:
-            room -= self._size(lease)
+            room -= self._lease_cost(lease)
             if room < 0:
-                split = [] if fitting else [lease]
-                return fitting, split, False
-            fitting.append(lease)
-        return fitting, [], True
+                split = [] if whole else [lease]
+                return whole, split, False
+            whole.append(lease)
+        return whole, [], True
 
-    def _first_requests(self, split: list[int]) -> list[tuple[int, int]]:
+    def _requests_that_fit(self, split: list[int]) -> list[tuple[int, int]]:
         """Return those requests of a split lease that fit within `limit` after its keys, each as (lease, request)."""
-        found = []
+        pairs = []
         for lease in split:
             room = self.limit - len(self.leases.open[lease].keys)
             requests = [*self.locks.requests_of(lease), *self.queues.requests_of(lease)]
-            found += [(lease, request) for request in heapq.nsmallest(room, requests)]
-        return found
+            pairs += [(lease, request) for request in heapq.nsmallest(room, requests)]
+        return pairs
 
-    def _end(self, cleanup: Cleanup, kind: Literal["delete", "expire"]) -> None:
+    def _carry_out(self, cleanup: Cleanup, kind: Literal["delete", "expire"]) -> None:
         """Remove the keys first, and then end the leases and requests. `kind` is what watches see for the keys."""
         if cleanup is _NOTHING:
             return
@@ -186,25 +191,27 @@ class CoordinationState:
         self.locks.end(cleanup.leases)
         self.queues.end(cleanup.leases, cleanup.jobs)
         for lease, request in cleanup.requests:
-            if (name := self.locks.requests_of(lease).get(request)) is not None:
-                self.locks.release(name, request)
+            if (lock_name := self.locks.requests_of(lease).get(request)) is not None:
+                self.locks.release(lock_name, request)
             else:
-                self.queues.give_back(request, None, self.queues.lease_error)
+                self.queues.give_back(request, rest_ms=None, error=self.queues.lease_error)
 
     def begin_batch(self) -> None:
         """Reset the budget that all `EndLeases` operations of one batch share."""
-        self._budget = self.limit
+        self._end_leases_budget = self.limit
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
-        """Apply `EndLeases`."""
-        known = dict.fromkeys(lease for lease in paced(op.leases) if lease in self.leases.open)
-        if known and self._budget <= 0:
+        """Apply `EndLeases`, as far as one log entry may. Returns how many leases have ended, or None if the sender
+        must repeat the operation for the rest."""
+        open_leases = dict.fromkeys(lease for lease in paced(op.leases) if lease in self.leases.open)
+        if open_leases and self._end_leases_budget <= 0:
             return None
-        leases, split, is_last = self._fitting(paced(known))
-        self._budget -= sum(map(self._size, leases + split))
-        keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self.limit)]
-        self._end(Cleanup(keys, leases, self._first_requests(split), [], is_last), "delete")
-        return len(leases) if is_last else None
+        whole_leases, split_leases, all_fit = self._leases_that_fit(paced(open_leases))
+        self._end_leases_budget -= sum(map(self._lease_cost, whole_leases + split_leases))
+        keys = [key for lease in whole_leases + split_leases for key in self.leases.keys_of(lease, self.limit)]
+        requests = self._requests_that_fit(split_leases)
+        self._carry_out(Cleanup(keys, whole_leases, requests, jobs=[], is_last=all_fit), "delete")
+        return len(whole_leases) if all_fit else None
 
     def expire_overdue(self, positions: Iterable[int]) -> None:
         """Remove the keys at these positions if they are overdue."""
@@ -258,16 +265,17 @@ class CoordinationState:
         if count <= self.limit:
             self.forget_keys(positions)
         elif self.leases.expiring or self.queues.jobs:
-            # Which rows become orphans must not depend on when this node last called `take_changes`.
-            self.changed_earlier |= self.queues.changed_jobs()
+            # Encode the pending changes to jobs now. Otherwise, which rows are left behind would depend on when this
+            # node last called `take_changes`, and so differ between nodes.
+            self.cleared_job_rows |= self.queues.changed_jobs()
             self.queues.dirty_jobs.clear()
-            cleared = list(positions)
-            expiring = self.leases.orphan(paced(cleared))
-            jobs = self.queues.orphan(paced(cleared))
-            if expiring and jobs:
-                self._orphans += {*paced(expiring), *paced(jobs)}  # a key may have both rows
+            cleared_positions = list(positions)
+            deadline_orphans = self.leases.orphan(paced(cleared_positions))
+            job_orphans = self.queues.orphan(paced(cleared_positions))
+            if deadline_orphans and job_orphans:
+                self._orphans += {*paced(deadline_orphans), *paced(job_orphans)}  # a key may have both rows
             else:
-                self._orphans += expiring + jobs
+                self._orphans += deadline_orphans + job_orphans
             self._orphans.sort()
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -275,7 +283,7 @@ class CoordinationState:
     @property
     def changed_rows(self) -> dict[str, bytes | None]:
         """The rows that have changed, by name, with None for each removed row."""
-        rows = self.changed_earlier | self.queues.changed_jobs()
+        rows = self.cleared_job_rows | self.queues.changed_jobs()
         if self.leases.replaced:
             rows |= self.leases.changed_deadlines()
         for name in paced(self.dirty):
@@ -296,13 +304,13 @@ class CoordinationState:
                 return self.locks.row(name)
             case "clock":
                 return msgspec.msgpack.encode(self.clock.now)
-        return msgspec.msgpack.encode(self.locks.token)
+        return msgspec.msgpack.encode(self.locks.token)  # the only other row is "token"
 
     def load(self, rows: Mapping[str, bytes], deadlines: LoadedDeadlines, items: Mapping[Hashable, Item]) -> None:
         """Replace everything with these rows and deadlines, which belong to a dict with these `items`."""
         self.dirty.clear()
         self.requests.clear()
-        self.changed_earlier = {}
+        self.cleared_job_rows = {}
         clock = ClusterClock()
         leases = LeaseTable(clock, self.dirty)
         locks = LockTable(clock, self.dirty, self.requests)
@@ -314,12 +322,13 @@ class CoordinationState:
         tokens.load(_named(f"{TOKEN_ROW}:", rows), _numbered(f"{SESSION_ROW}:", rows))
         if "clock" in rows:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
-        token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
-        locks.load(_named("lock:", rows), token)
-        jobs = dict(_numbered("job:", rows))
-        positions = {item.position for item in items.values()} if jobs else set()
-        self._orphans = sorted(deadlines.orphans.keys() | (jobs.keys() - positions))
-        queues.load(_named("series:", rows), _with_key(jobs, positions), _numbered("waiting:", rows), items)
+        last_lock_token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
+        locks.load(_named("lock:", rows), last_lock_token)
+        job_rows = dict(_numbered("job:", rows))
+        key_positions = {item.position for item in items.values()} if job_rows else set()
+        # Orphans are the rows of deadlines and jobs whose keys no longer exist.
+        self._orphans = sorted(deadlines.orphans.keys() | (job_rows.keys() - key_positions))
+        queues.load(_named("series:", rows), _with_key(job_rows, key_positions), _numbered("waiting:", rows), items)
         leases.load(_numbered("lease:", rows), deadlines)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock = clock
@@ -336,17 +345,18 @@ class SystemRows(Mapping[str, bytes]):
         self.encoded = encoded
         """All rows but the deadlines of keys."""
         self._leases = leases
-        self.follow({})
+        self.apply_changes({})  # sets `count`
 
-    def follow(self, changed: Mapping[str, bytes | None]) -> None:
-        """Catch up with the state, given the rows that have changed."""
+    def apply_changes(self, changed: Mapping[str, bytes | None]) -> None:
+        """Store the rows that have changed, remove those that are None, and update `count`. The rows of deadlines are
+        not stored, because they are encoded on demand from the lease table."""
         for name, data in paced(changed.items()):
             if data is None:
                 self.encoded.pop(name, None)
             elif not name.startswith(DEADLINE_ROW):
                 self.encoded[name] = data
         leases = self._leases
-        leases.replaced.clear()
+        leases.replaced.clear()  # the old deadlines were needed only until now
         self.count = len(self.encoded) + len(leases.expiring) + len(leases.orphans)
 
     def copy(self) -> dict[str, bytes]:

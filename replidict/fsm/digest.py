@@ -35,7 +35,7 @@ GATHER_BYTES = 16 * 1024 * 1024
 """Changed rows are also hashed when the commands that changed them have this many bytes in total."""
 
 SETTLE_ROWS = 5_000
-"""If more rows than this are waiting to be hashed, each call to `follow` reduces the backlog by this many."""
+"""If more rows than this are waiting to be hashed, each call to `add_changes` reduces the backlog by this many."""
 
 _MASK = 2**128 - 1
 _SESSION = 1
@@ -99,27 +99,27 @@ class StateDigest:
 
     def __init__(self, sessions: Mapping[int, Session] = {}) -> None:
         """The state's other rows must then be passed through `add_keys` and `add_system_rows`."""
-        self._keys = 0
-        self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
-        self._deleted: list[Item] = []  # the removed items that `_keys` still includes
-        # session hashes included in `_others`, by session number
-        self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
-        self._others = sum(self._sessions.values())
+        self._key_sum = 0  # of the hashes of the keys' rows; `_other_sum` is for sessions and named rows
+        self._changes: list[KeyChange] = []  # the changes to keys that `_key_sum` does not include yet
+        self._deleted: list[Item] = []  # the removed items that `_key_sum` still includes
+        # session hashes included in `_other_sum`, by session number
+        self._session_hashes = {number: session_hash(number, session) for number, session in sessions.items()}
+        self._other_sum = sum(self._session_hashes.values())
         self._changed_sessions: dict[int, Session | None] = {}
         self._system_rows_before: dict[str, bytes | None] = {}
         self._system_rows_after: dict[str, bytes | None] = {}
-        self._bytes = 0
+        self._buffered_bytes = 0
 
     def add_keys(self, parts: Iterable[Columns]) -> Iterator[Columns]:
         """Hash the rows of the keys of a state that is being loaded, and yield them."""
         for columns in parts:
-            self._keys += hash_keys(zip(*columns, strict=True))
+            self._key_sum += hash_keys(zip(*columns, strict=True))
             yield columns
 
     def add_system_rows(self, rows: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
         """Hash the named rows of a state that is being loaded, and yield them."""
         for row in rows:
-            self._others += system_row_hash(*row)
+            self._other_sum += system_row_hash(*row)
             yield row
 
     @property
@@ -129,21 +129,21 @@ class StateDigest:
 
     def clear(self) -> None:
         """Forget all keys, because they were removed."""
-        self._keys = 0
+        self._key_sum = 0
         self._changes = []
         self._deleted = []
 
-    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
+    def add_changes(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
         """Buffer the changes, and hash some of the buffer if it has grown large. `system_rows` has the previous content
         of the named rows."""
         self._changes += changes.rows
         self._changed_sessions |= changes.sessions
-        self._bytes += changes.bytes
-        is_plain = not (changes.system_rows or changes.deleted or self._deleted)
-        if is_plain and len(self._changes) < GATHER_ROWS and self._bytes < GATHER_BYTES:
+        self._buffered_bytes += changes.bytes
+        only_has_key_changes = not (changes.system_rows or changes.deleted or self._deleted)
+        if only_has_key_changes and len(self._changes) < GATHER_ROWS and self._buffered_bytes < GATHER_BYTES:
             return
-        if self._deleted:
-            self._settle_deleted(SETTLE_ROWS + len(changes.deleted))
+        if self._deleted:  # work off more than is added, so that the backlog shrinks
+            self._hash_deleted(SETTLE_ROWS + len(changes.deleted))
         self._deleted += changes.deleted
         if changes.system_rows:
             for name in paced(changes.system_rows):
@@ -151,58 +151,59 @@ class StateDigest:
                     self._system_rows_before[name] = system_rows.get(name)
             self._system_rows_after.update(changes.system_rows)
         if len(self._system_rows_before) >= GATHER_ROWS:
-            self._settle_system_rows()
+            self._hash_system_rows()
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
             older_count = len(self._changes) - len(changes.rows)
-            self._settle_keys(min(older_count, SETTLE_ROWS + len(changes.rows)))
-        elif len(self._deleted) <= SETTLE_ROWS:
+            self._hash_key_changes(min(older_count, SETTLE_ROWS + len(changes.rows)))
+        elif len(self._deleted) <= SETTLE_ROWS:  # there is no backlog, so the whole buffer can be hashed at once
             buffered_rows = len(self._changes) + len(self._system_rows_before)
-            if buffered_rows >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
+            if buffered_rows >= GATHER_ROWS or self._buffered_bytes >= GATHER_BYTES:
                 self.settle()
 
-    def _settle_deleted(self, count: int) -> None:
+    def _hash_deleted(self, count: int) -> None:
         """Subtract the hashes of up to `count` removed items."""
         items = self._deleted[-count:]
         del self._deleted[-count:]
-        self._keys -= hash_keys((item.position, item.key, item.value, item.revision) for item in paced(items))
+        self._key_sum -= hash_keys((item.position, item.key, item.value, item.revision) for item in paced(items))
         free(items)
 
-    def _settle_keys(self, count: int) -> None:
+    def _hash_key_changes(self, count: int) -> None:
         """Hash the first `count` changes to keys. The limit keeps a large backlog from blocking writes."""
         changes = self._changes[:count]
         del self._changes[:count]
         # For each key, add the hash of its row after its last change, and subtract the one from before its first.
         positions = [*map(attrgetter("position"), changes)]
-        last = dict(zip(positions, changes, strict=True))
-        first = dict(zip(reversed(positions), reversed(changes), strict=True))
-        keys = [*map(attrgetter("key"), paced(last.values()))]
-        self._keys += _hash_changes(keys, [*last.values()], "value", "revision")
-        self._keys -= _hash_changes(keys, [*map(first.__getitem__, last)], "previous", "previous_revision")
-        self._keys &= _MASK
+        last_changes = dict(zip(positions, changes, strict=True))
+        first_changes = dict(zip(reversed(positions), reversed(changes), strict=True))
+        keys = [*map(attrgetter("key"), paced(last_changes.values()))]
+        self._key_sum += _hash_changes(keys, [*last_changes.values()], "value", "revision")
+        first_in_same_order = [*map(first_changes.__getitem__, last_changes)]
+        self._key_sum -= _hash_changes(keys, first_in_same_order, "previous", "previous_revision")
+        self._key_sum &= _MASK
 
-    def _settle_system_rows(self) -> None:
+    def _hash_system_rows(self) -> None:
         for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):
             hashes = [system_row_hash(name, data) for name, data in paced(rows.items()) if data is not None]
-            self._others += sign * sum(hashes)
+            self._other_sum += sign * sum(hashes)
         self._system_rows_before = {}
         self._system_rows_after = {}
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
         while self._deleted:  # in parts, because the hashes take memory
-            self._settle_deleted(SETTLE_ROWS)
-        self._settle_keys(len(self._changes))
+            self._hash_deleted(SETTLE_ROWS)
+        self._hash_key_changes(len(self._changes))
         for number, session in self._changed_sessions.items():
-            self._others -= self._sessions.pop(number, 0)
+            self._other_sum -= self._session_hashes.pop(number, 0)
             if session is not None:
-                hashed = session_hash(number, session)
-                self._sessions[number] = hashed
-                self._others += hashed
+                new_hash = session_hash(number, session)
+                self._session_hashes[number] = new_hash
+                self._other_sum += new_hash
         self._changed_sessions = {}
-        self._settle_system_rows()
-        self._bytes = 0
-        return self._keys + self._others
+        self._hash_system_rows()
+        self._buffered_bytes = 0
+        return self._key_sum + self._other_sum
 
     def with_counters(self, revision: int, next_position: int) -> bytes:
         """Return the digest of the state that has these rows and these counters."""
@@ -221,7 +222,7 @@ class NoDigest(StateDigest):
         return iter(rows)
 
     @override
-    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
+    def add_changes(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
         pass
 
     @override

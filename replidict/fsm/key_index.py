@@ -60,31 +60,33 @@ class InsertionOrder:
         self._positions: deque[int] = deque()
         self.added = keys
         """The keys that have been added or moved since the last update."""
-        self._most = 2 * len(keys)
+        self._max_length = 2 * len(keys)
 
     @property
     def is_bloated(self) -> bool:
         """Whether so many keys have been added that this order should be rebuilt, without the removed ones."""
-        return len(self.keys) + len(self.added) > self._most
+        return len(self.keys) + len(self.added) > self._max_length
 
     def update(self, items: Mapping[Hashable, Item]) -> None:
         """Put the added keys in their places, and drop the removed ones from both ends."""
-        found = ((item.position, key) for key in self.added if (item := items.get(key)) is not None)
-        for position, key in _in_order(found):
+        added_pairs = ((item.position, key) for key in self.added if (item := items.get(key)) is not None)
+        for position, key in _in_order(added_pairs):
             self._insert(position, key)
         self.added = []
-        for end in (0, -1):
+        for end in (0, -1):  # the first key, then the last
             while self.keys and not self._is_current(end, items):
                 del self.keys[end]
                 del self._positions[end]
 
     def _insert(self, position: int, key: str) -> None:
-        at = len(self.keys)
-        if at and self._positions[-1] > position:  # the key was hidden, or the map had changed further than the index
-            at = bisect_right(self._positions, position)
-        if not at or self._positions[at - 1] != position:
-            self._positions.insert(at, position)
-            self.keys.insert(at, key)
+        """Insert a key at the place for its position, which is usually the end, unless it is there already."""
+        index = len(self.keys)
+        # A key can be older than the last one if it was hidden, or if the map was ahead of the `KeyIndex`.
+        if index and self._positions[-1] > position:
+            index = bisect_right(self._positions, position)
+        if not index or self._positions[index - 1] != position:
+            self._positions.insert(index, position)
+            self.keys.insert(index, key)
 
     def _is_current(self, at: int, items: Mapping[Hashable, Item]) -> bool:
         item = items.get(self.keys[at])
@@ -105,10 +107,10 @@ class KeyIndex:
     def __init__(self, unsorted: Iterable[Hashable] = ()) -> None:
         """`unsorted` is all keys of the map, if the index is to be filled by `advance`."""
         self._unsorted = list(unsorted)
-        self._reading = threading.Lock()
+        self._reader_lock = threading.Lock()
         self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
-        self._texts: SortedList[str] = SortedList()
-        self._others: SortedList[bytes] = SortedList()
+        self._str_keys: SortedList[str] = SortedList()
+        self._other_keys: SortedList[bytes] = SortedList()
         self._containing: dict[str, set[str]] = {}
         self._orders: dict[str, InsertionOrder] = {}
         self._entry_counts: dict[str, int] = {}
@@ -125,25 +127,25 @@ class KeyIndex:
         """How many changes are queued for the next reader."""
         return len(self._queue)
 
-    def fill(self, held: Mapping[Hashable, Item]) -> None:
-        """Sort the keys in `held`, a copy of the map that was made after this index was registered, so that no change
+    def fill(self, items: Mapping[Hashable, Item]) -> None:
+        """Sort the keys in `items`, a copy of the map that was made after this index was registered, so that no change
         is missed."""
-        self._texts = _sorted_list(key for key in held if type(key) is str)
-        if len(self._texts) < len(held):
-            self._others = _sorted_list(item.key for key, item in held.items() if type(key) is not str)
+        self._str_keys = _sorted_list(key for key in items if type(key) is str)
+        if len(self._str_keys) < len(items):
+            self._other_keys = _sorted_list(item.key for key, item in items.items() if type(key) is not str)
         self.filled = True
 
-    def advance(self, held: Mapping[Hashable, Item], most: int) -> None:
-        """Sort up to `most` more keys of the map `held` into the index, without waiting for a reader. If the index is
-        already filled, apply up to `most` queued changes instead."""
+    def advance(self, items: Mapping[Hashable, Item], max_keys: int) -> None:
+        """Sort up to `max_keys` more keys of the map `items` into the index, without waiting for a reader. If the index
+        is already filled, apply up to `max_keys` queued changes instead."""
         if self._unsorted:
-            for key in self._unsorted[-most:]:
-                if (item := held.get(key)) is not None:  # otherwise it has been removed since
-                    self._update(key, item.key, True)
-            del self._unsorted[-most:]
+            for key in self._unsorted[-max_keys:]:
+                if (item := items.get(key)) is not None:  # otherwise it has been removed since
+                    self._update(key, item.key, present=True)
+            del self._unsorted[-max_keys:]
             self.filled = not self._unsorted
         elif self.filled:
-            self._read(lambda: None, 0.0, most)
+            self._read(lambda: None, timeout=0.0, max_changes=max_keys)  # reads nothing, but catches up
 
     def texts(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[str] | None:
         """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
@@ -159,7 +161,7 @@ class KeyIndex:
         """Return up to `limit` keys of a range, or None if another reader does not finish within `timeout` seconds."""
         first, behind = keys.bounds()
         return self._read(
-            lambda: list(islice(self._texts.irange(first, behind, (True, False), reverse), limit)), timeout
+            lambda: list(islice(self._str_keys.irange(first, behind, (True, False), reverse), limit)), timeout
         )
 
     def count(self, prefix: str) -> int | None:
@@ -168,11 +170,11 @@ class KeyIndex:
 
     def _count(self, prefix: str) -> int:
         behind = prefix_end(prefix)
-        stop = len(self._texts) if behind is None else self._texts.bisect_left(behind)
-        return stop - self._texts.bisect_left(prefix)
+        stop = len(self._str_keys) if behind is None else self._str_keys.bisect_left(behind)
+        return stop - self._str_keys.bisect_left(prefix)
 
     def _under(self, prefix: str) -> Iterator[str]:
-        return self._texts.irange(prefix, prefix_end(prefix), (True, False))
+        return self._str_keys.irange(prefix, prefix_end(prefix), (True, False))
 
     def count_entries(self, prefix: str) -> int | None:
         """Return how many entries a stream has, or None if another reader does not finish in time."""
@@ -180,8 +182,9 @@ class KeyIndex:
         def read() -> int:
             if prefix in self._entry_counts:
                 return self._entry_counts[prefix]
-            numbered = self._texts.irange(key_of(prefix, 1), f"{prefix}1", (True, False))
-            count = sum(number_in(prefix, key) is not None for key in numbered)
+            # The number in an entry's key is padded with zeros, so all entries sort before the prefix plus "1".
+            candidates = self._str_keys.irange(key_of(prefix, 1), f"{prefix}1", inclusive=(True, False))
+            count = sum(number_in(prefix, key) is not None for key in candidates)
             if count > MANY_KEYS:
                 self._entry_counts[prefix] = count
             return count
@@ -193,7 +196,7 @@ class KeyIndex:
         keys, or if another reader does not finish in time."""
 
         def read() -> Ends | None:
-            order = self._orders.pop(prefix, None)
+            order = self._orders.pop(prefix, None)  # stored again below, as the most recently used
             if self._count(prefix) <= MANY_KEYS:
                 return None
             if order is None:
@@ -201,7 +204,7 @@ class KeyIndex:
             order.update(items)
             self._orders[prefix] = order
             if len(self._orders) > ORDERS_MAX:
-                del self._orders[next(iter(self._orders))]
+                del self._orders[next(iter(self._orders))]  # the least recently used
             return Ends(order.keys[0], order.keys[-1], order) if order.keys else None
 
         return self._read(read)
@@ -212,7 +215,7 @@ class KeyIndex:
 
         def read() -> list[str]:
             if text not in self._containing:
-                self._containing[text] = {key for key in self._texts if text in key}
+                self._containing[text] = {key for key in self._str_keys if text in key}
             return list(self._containing[text])
 
         return self._read(read)
@@ -220,22 +223,25 @@ class KeyIndex:
     def others(self, after: bytes | None, limit: int | None) -> list[bytes] | None:
         """Return up to `limit` keys that are not str, in their encoded form, starting after the key `after`. Returns
         None if another reader does not finish in time."""
-        return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
+        return self._read(lambda: list(islice(self._other_keys.irange(after, inclusive=(False, False)), limit)))
 
-    def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT, most: int | None = None) -> Read | None:
-        """Update the index with all queued changes, or with up to `most` of them, and then call `read`."""
+    def _read(
+        self, read: Callable[[], Read], timeout: float = READER_TIMEOUT, max_changes: int | None = None
+    ) -> Read | None:
+        """Take the lock, update the index with all queued changes or with up to `max_changes` of them, and return the
+        result of `read`. Returns None if the lock is not free in time, or if the index is not filled."""
         acquired: list[bool] = []
         try:
-            # One call into C, so that no exception of a signal handler can come between acquiring the lock and
-            # recording that.
-            acquired.extend(map(self._reading.acquire, [True], [timeout]))
+            # This is `acquired.append(lock.acquire(True, timeout))` as a single call into C. So a KeyboardInterrupt
+            # can't come between acquiring the lock and recording that, which would leave it locked for ever.
+            acquired.extend(map(self._reader_lock.acquire, [True], [timeout]))
             if acquired != [True] or not self.filled:
                 return None
-            self._catch_up(len(self._queue) if most is None else min(most, len(self._queue)))
+            self._catch_up(len(self._queue) if max_changes is None else min(max_changes, len(self._queue)))
             return read()
         finally:
             if acquired == [True]:
-                self._reading.release()
+                self._reader_lock.release()
 
     def _catch_up(self, count: int) -> None:
         try:
@@ -246,14 +252,15 @@ class KeyIndex:
             raise
 
     def _update(self, key: Hashable, encoded: bytes, present: bool) -> None:
-        """Add a key to the index, or remove it unless it is `present`."""
-        keys: SortedList[Any] = self._texts if type(key) is str else self._others
-        sorted_as = key if type(key) is str else encoded
+        """Add a key to the index, or remove it unless it is `present`. For a str key, also update the cached results of
+        `containing`, `count_entries` and `ends`."""
+        keys: SortedList[Any] = self._str_keys if type(key) is str else self._other_keys
+        entry = key if type(key) is str else encoded
         count_before = len(keys)
         if not present:
-            keys.discard(sorted_as)
-        elif sorted_as not in keys:
-            keys.add(sorted_as)
+            keys.discard(entry)
+        elif entry not in keys:
+            keys.add(entry)
         if type(key) is not str:
             return
         if self._containing:
@@ -264,11 +271,11 @@ class KeyIndex:
             self._add_to_orders(key)
 
     def _update_containing(self, key: str, present: bool) -> None:
-        for text, found in self._containing.items():
+        for text, matching_keys in self._containing.items():
             if not present:
-                found.discard(key)
+                matching_keys.discard(key)
             elif text in key:
-                found.add(key)
+                matching_keys.add(key)
 
     def _update_entry_count(self, key: str, added: int) -> None:
         prefix = key[:-DIGITS]
@@ -287,12 +294,12 @@ class KeyIndex:
 
 def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:
     """Like `SortedList(keys)`, but in steps instead of one call."""
-    found: SortedList[Ordered] = SortedList()
+    result: SortedList[Ordered] = SortedList()
     for count, key in enumerate(_in_order(keys), 1):  # adding at the end is fastest
-        found.add(key)
+        result.add(key)
         if not count % SORT_AT_ONCE:
             yield_gil()
-    return found
+    return result
 
 
 def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:

@@ -63,15 +63,15 @@ class FrozenView(Mapping[Hashable, "Item"]):
         self._items = items
         self._plain = plain
         self._count = len(items)
-        self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since the view began
-        self._moved = False  # whether a key was added or removed since the view began
+        self._old_items: dict[Hashable, Item | None] = {}  # of the keys that have changed since the view began
+        self._keys_have_moved = False  # whether a key was added or removed since the view began
 
     def keep(self, key: Hashable, present: Item | None, stays: bool) -> None:
         """Save the current item of a key that is about to change. `stays` is True if the key only gets a new value, and
         False if it is added, removed or moved."""
-        self._before.setdefault(key, present)
+        self._old_items.setdefault(key, present)
         if not stays:
-            self._moved = True
+            self._keys_have_moved = True
 
     def hide(self, keys: Iterable[Hashable]) -> None:
         """Exclude these keys from this `FrozenView`. Call this before the first read."""
@@ -81,7 +81,7 @@ class FrozenView(Mapping[Hashable, "Item"]):
 
     def changed_keys(self) -> list[Hashable]:
         """Return the canonical keys that have changed since the view began."""
-        return list(self._before)
+        return list(self._old_items)
 
     def is_of(self, items: dict[Hashable, Item]) -> bool:
         """Whether this is a view of the map `items`. `clear` and snapshots replace the map without notifying its
@@ -91,9 +91,9 @@ class FrozenView(Mapping[Hashable, "Item"]):
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
         canonical = key if type(key) is str else canonical_key_of(key)
-        # Read `_items` before `_before`: when a key changes, its old item is saved in `_before` first.
+        # Read `_items` before `_old_items`: when a key changes, its old item is saved in `_old_items` first.
         item = self._items.get(canonical)
-        return self._before.get(canonical, item)
+        return self._old_items.get(canonical, item)
 
     @override
     def __getitem__(self, key: Hashable) -> Item:
@@ -119,14 +119,14 @@ class FrozenView(Mapping[Hashable, "Item"]):
 
     def pairs(self, *, backwards: bool = False) -> Iterator[tuple[Hashable, Item]]:
         """Return all keys with their items, in insertion order or, with `backwards`, in the reverse order."""
-        found = chain.from_iterable(self._chunks(backwards))
-        return found if self._plain else ((key_at(key, item.key), item) for key, item in found)
+        pairs = chain.from_iterable(self._chunks(backwards))
+        return pairs if self._plain else ((key_at(key, item.key), item) for key, item in pairs)
 
     def _chunks(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
         """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
         each remaining key is looked up."""
         last_position = -1
-        before = self._before
+        old_items = self._old_items
         pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
         while True:
             try:
@@ -134,14 +134,14 @@ class FrozenView(Mapping[Hashable, "Item"]):
             except RuntimeError:  # "dictionary changed size"
                 reraise_signal()
                 break
-            if self._moved:  # check after reading: the flag is set before anything moves
+            if self._keys_have_moved:  # check after reading: the flag is set before anything moves
                 break
             if not chunk:
                 return
             _, last_item = chunk[-1]
             last_position = last_item.position
-            if before:  # some values have changed, so use their old items
-                yield [(key, before.get(key, item)) for key, item in chunk]  # type: ignore[misc]
+            if old_items:  # some values have changed, so use their old items
+                yield [(key, old_items.get(key, item)) for key, item in chunk]  # type: ignore[misc]
             else:
                 yield chunk
             if len(chunk) == PART:
@@ -152,16 +152,16 @@ class FrozenView(Mapping[Hashable, "Item"]):
         """Return the pairs that follow the one at `last_position`, or all pairs if that is -1. Unlike iterating over
         the map, this works while keys are being added and removed."""
         keys = list(self._items)
-        gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
-        for key, item in list(self._before.items()):
-            present = self._items.get(key)
-            if item is not None and (present is None or present.position != item.position):
-                gone[key] = item
+        removed_items = {}  # of the keys that were removed since the view began, even if they were stored again
+        for key, item in list(self._old_items.items()):
+            current_item = self._items.get(key)
+            if item is not None and (current_item is None or current_item.position != item.position):
+                removed_items[key] = item
 
-        pairs: Iterable[tuple[Hashable, Item]] = chain.from_iterable(self._look_up(keys, gone, backwards))
-        if gone:
-            gone_pairs = sorted(gone.items(), key=_position_of, reverse=backwards)
-            pairs = heapq.merge(pairs, gone_pairs, key=_position_of, reverse=backwards)
+        pairs: Iterable[tuple[Hashable, Item]] = chain.from_iterable(self._look_up(keys, removed_items, backwards))
+        if removed_items:
+            removed_pairs = sorted(removed_items.items(), key=_position_of, reverse=backwards)
+            pairs = heapq.merge(pairs, removed_pairs, key=_position_of, reverse=backwards)
         if last_position < 0:
             return pairs
         if backwards:
@@ -169,18 +169,18 @@ class FrozenView(Mapping[Hashable, "Item"]):
         return (pair for pair in pairs if pair[1].position > last_position)
 
     def _look_up(
-        self, keys: list[Hashable], gone: dict[Hashable, Item], backwards: bool
+        self, keys: list[Hashable], removed_items: dict[Hashable, Item], backwards: bool
     ) -> Iterator[list[tuple[Hashable, Item]]]:
-        """Look up all keys in `keys` except those in `gone`. Yields the keys with their items, in chunks."""
+        """Look up all keys in `keys` except those in `removed_items`. Yields the keys with their items, in chunks."""
         if not backwards:
             keys.reverse()  # the keys are taken from the end of the list, which is fastest
         try:
             while keys:
-                chunk = keys[: -PART - 1 : -1]
+                chunk = keys[: -PART - 1 : -1]  # the last `PART` keys, in reverse
                 del keys[-PART:]
-                present = [*map(self._items.get, chunk)]  # read `_items` before `_before`, as in `find`
-                found = zip(chunk, map(self._before.get, chunk, present), strict=True)
-                yield [(key, item) for key, item in found if item is not None and key not in gone]
+                current_items = [*map(self._items.get, chunk)]  # before `_old_items`, which gets a changing key first
+                pairs = zip(chunk, map(self._old_items.get, chunk, current_items), strict=True)
+                yield [(key, item) for key, item in pairs if item is not None and key not in removed_items]
                 yield_gil()
         finally:
             while keys:  # in steps, because freeing all keys at once takes a long time
@@ -356,7 +356,7 @@ TRIES = 50
 """How many times a reader tries to get a `FrozenView` before it copies the map."""
 
 
-def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
+def _call_together(*functions: Callable[[], Any]) -> tuple[Any, ...]:
     """Call the functions in order from a single C call, and return their results."""
     return tuple(map(call, functions))
 
@@ -374,17 +374,17 @@ def items_of(
     items: dict[Hashable, Item] = {}
     for columns in parts:
         keys = _keys_in(columns)
-        shared: dict[int, int] = {}  # items with the same revision share one int object, to save memory
-        revisions = map(shared.setdefault, columns.revisions, columns.revisions)
-        made = map(make_item, compact_keys(keys, columns.keys), columns.values, revisions, columns.positions)
+        shared_revisions: dict[int, int] = {}  # equal revisions share one int object, to save memory
+        revisions = map(shared_revisions.setdefault, columns.revisions, columns.revisions)
+        new_items = map(make_item, compact_keys(keys, columns.keys), columns.values, revisions, columns.positions)
         if not known:
-            items.update(zip(keys, made, strict=True))
+            items.update(zip(keys, new_items, strict=True))
             continue
-        for key, item in zip(keys, made, strict=True):
-            old = known.get(key)
-            if old is not None and old == item:
-                item = old
-                key = old.share_key(key)
+        for key, item in zip(keys, new_items, strict=True):
+            known_item = known.get(key)
+            if known_item is not None and known_item == item:
+                item = known_item
+                key = known_item.share_key(key)
             items[key] = item
     return items
 
@@ -441,7 +441,7 @@ class KeyMap:
         self._views = FrozenViews()
         self._evicted: dict[Hashable, Item] = {}  # keys that leave `items` when the current operation becomes visible
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
-        self._progress = partial(attrgetter("revision", "_moves", "readable"), self)  # reveals changes (see `_copy`)
+        self._change_marker = partial(attrgetter("revision", "_moves", "readable"), self)  # for `_copy`
 
     # -- reading, for any thread ------------------------------------------------------------------------------------
 
@@ -462,8 +462,8 @@ class KeyMap:
     def copy(self) -> Mapping[Hashable, Item]:
         """Return a consistent snapshot of all items, in insertion order."""
         while (view := self.frozen_view()) is None:
-            if (copied := self._copy()) is not None:
-                return copied
+            if (items := self._copy()) is not None:
+                return items
         return view
 
     def pairs(self) -> ItemsView[Hashable, Item]:
@@ -472,31 +472,32 @@ class KeyMap:
         return (self.frozen_view(hide=False) or self.items.copy()).items()
 
     def frozen_view(self, *, hide: bool = True, if_small: bool = False) -> FrozenView | None:
-        """Return a `FrozenView` (rule 3), or None if every attempt found a change in progress.
+        """Return a point-in-time view of the map, which needs no copy. Returns None if every attempt found a change in
+        progress.
 
-        With `hide`, the `FrozenView` leaves out the keys that are hidden from readers. A small map is quicker to copy,
-        so it gets a view only with `if_small`.
+        With `hide`, the view leaves out the expired keys that are hidden from readers. A small map is quicker to copy,
+        so the result for it is None, too, unless `if_small` is set.
         """
-        view = self._views.unchanged if if_small else None
+        view = self._views.unchanged if if_small else None  # reuse the last view if nothing has changed since
         if view is not None and view.is_of(self.readable) and view.revision == self.settled == self.revision:
             return view
         for _ in range(TRIES):
             items = self.items
             views = self._views
-            settled = self.settled
+            settled_revision = self.settled
             if len(items) <= COPY_AT_ONCE and not if_small:
                 return None
-            shown = self.readable
-            readable = shown.find() if isinstance(shown, StandIn) else shown
-            has_no_overlay = readable is items or type(readable) is Hiding
-            if has_no_overlay and self.revision == settled:  # no change is in progress
-                view = views.begin(items, self.plain, settled)
-                if hide and isinstance(readable, Hiding):
-                    view.hide(readable.hidden)
+            published_map = self.readable
+            actual_map = published_map.find() if isinstance(published_map, StandIn) else published_map
+            has_no_overlay = actual_map is items or type(actual_map) is Hiding
+            if has_no_overlay and self.revision == settled_revision:  # no change is in progress
+                view = views.begin(items, self.plain, settled_revision)
+                if hide and isinstance(actual_map, Hiding):
+                    view.hide(actual_map.hidden)
                 # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`,
                 # or hides keys, before it looks for views.
-                if self.revision == settled and self.readable is shown and self.items is items:
-                    views.unchanged = view if readable is items else None
+                if self.revision == settled_revision and self.readable is published_map and self.items is items:
+                    views.unchanged = view if actual_map is items else None
                     return view
             pause()
         return None
@@ -505,19 +506,19 @@ class KeyMap:
         """Copy the map, or return None if another thread has changed it meanwhile."""
         readable = self.readable
         try:
-            # Run all three from a single C call, so that other threads rarely run in between. They still can if there
-            # is no GIL, if `readable` is an `Overlay`, or if Python code compares the keys.
-            before, copied, after = _called(self._progress, readable.copy, self._progress)
+            # The marker differs after any change to the map. Other threads rarely run between these three calls, but
+            # they can if there is no GIL, if `readable` is an `Overlay`, or if Python code compares the keys.
+            marker_before, items, marker_after = _call_together(self._change_marker, readable.copy, self._change_marker)
         except RecursionError:
             raise
         except RuntimeError:  # "dictionary changed size", because another thread ran
             reraise_signal()
             return None
-        _, _, readable_before = before
-        is_unchanged = readable_before is readable and all(map(is_, before, after))
+        _, _, readable_before = marker_before
+        is_unchanged = readable_before is readable and all(map(is_, marker_before, marker_after))
         if not is_unchanged:
             return None
-        return by_actual_keys(copied, self.plain)
+        return by_actual_keys(items, self.plain)
 
     def has_ended(self, key: Hashable, now_ms: int) -> bool:
         """Whether the map has this canonical key, with a wall-clock deadline at or before this Unix time."""
@@ -558,15 +559,16 @@ class KeyMap:
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
         """Replace the map with another one. Each `FrozenView` keeps the old map, which does not change any more."""
         is_readable = self.readable is self.items
-        # Readers may still use the old map, so it can't be emptied. This list keeps its items from being freed at once.
-        old = [*self.items.values()]
+        # Freeing all old items at once would hold the GIL for long, so `free` releases them from this list in batches.
+        # The old map itself can't be emptied that way, because readers may still use it.
+        old_items = [*self.items.values()]
         self._views = FrozenViews()
         self.items = items
         if is_readable:
             self.readable = items
         self.key_runs = KeyRuns(items)
         self.key_index = None
-        free(old)
+        free(old_items)
 
     def mirror(self, changed: dict[Hashable, Item | None], revision: int) -> None:
         """For a partial copy: repeat changes that the node's map has made, as one change with this revision."""
@@ -591,15 +593,15 @@ class KeyMap:
         if type(key) is tuple:  # the canonical form of any key but a str or None
             self.plain = False
         self.revision += 1
-        present = self.items.get(key)
-        item = self.make_item(present, key, encoded, value, keep_expiry)
+        old_item = self.items.get(key)
+        item = self.make_item(old_item, key, encoded, value, keep_expiry)
         if self._evicted:  # readers must see the new value and the evictions at once
             self.show({key: item}, in_place=True)
             return self.revision
         if self._views:
-            self._views.keep(key, present, item)
+            self._views.keep(key, old_item, item)  # open views must go on showing the old item
         self.items[key] = item
-        if present is None and self.key_index is not None:
+        if old_item is None and self.key_index is not None:
             self._update_index([(key, encoded, True)])
         return self.revision
 
@@ -616,33 +618,33 @@ class KeyMap:
             self.key_index = None
 
     def make_item(
-        self, present: Item | None, key: Hashable, encoded: bytes, value: bytes, keep_expiry: bool = False
+        self, old_item: Item | None, key: Hashable, encoded: bytes, value: bytes, keep_expiry: bool = False
     ) -> Item:
-        """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
+        """Make the item that replaces `old_item`, and record the change, which belongs to the current revision. With
         `keep_expiry`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
         if self.quotas:
-            self.quotas.before_change(key, present)
-        if present is None:
-            stored = compact_key(key, encoded)
+            self.quotas.before_change(key, old_item)
+        if old_item is None:
+            stored_key = compact_key(key, encoded)
             position = self.next_position
-            previous = None
+            previous_value = None
             previous_revision = 0
             self.next_position = position + 1
-            self.item_bytes += self.weights.key(stored) + len(value)
+            self.item_bytes += self.weights.key(stored_key) + len(value)
         else:
-            stored = present.stored_key
-            position = present.position
-            previous = present.value
-            previous_revision = present.revision
-            self.item_bytes += len(value) - len(previous)
+            stored_key = old_item.stored_key
+            position = old_item.position
+            previous_value = old_item.value
+            previous_revision = old_item.revision
+            self.item_bytes += len(value) - len(previous_value)
             if not keep_expiry and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
-            if self.coordination.queues.held and value != previous:
-                self.coordination.queues.overwritten(position)
-        change = KeyChange(position, stored, value, self.revision, previous, "set", previous_revision)
+            if self.coordination.queues.held and value != previous_value:
+                self.coordination.queues.overwritten(position)  # if the key is a job, its worker loses it
+        change = KeyChange(position, stored_key, value, self.revision, previous_value, "set", previous_revision)
         self._changes.rows.append(change)
         self._events.append(change)
-        return Item(stored, value, self.revision, position)
+        return Item(stored_key, value, self.revision, position)
 
     def make_items(
         self, keys: list[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
@@ -660,26 +662,26 @@ class KeyMap:
         if self.quotas:
             self.quotas.before_changes(keys, items)
         for key, (encoded, value), revision in zip(paced(keys), pairs, revisions):  # noqa: B905 -- one may be infinite
-            present = new_items.get(key) or items.get(key)  # a key may occur twice
-            if present is None:
-                stored = compact_key(key, encoded)
+            old_item = new_items.get(key) or items.get(key)  # a key may occur twice
+            if old_item is None:
+                stored_key = compact_key(key, encoded)
                 position = next_position
-                previous = None
+                previous_value = None
                 previous_revision = 0
                 next_position += 1
-                added_bytes += self.weights.key(stored) + len(value)
+                added_bytes += self.weights.key(stored_key) + len(value)
             else:
-                stored = present.stored_key
-                position = present.position
-                previous = present.value
-                previous_revision = present.revision
-                added_bytes += len(value) - len(previous)
+                stored_key = old_item.stored_key
+                position = old_item.position
+                previous_value = old_item.value
+                previous_revision = old_item.revision
+                added_bytes += len(value) - len(previous_value)
                 if expiring:
                     detach(position)
-                if held_jobs and value != previous:
-                    self.coordination.queues.overwritten(position)
-            new_items[key] = Item(stored, value, revision, position)
-            changes.append(KeyChange(position, stored, value, revision, previous, "set", previous_revision))
+                if held_jobs and value != previous_value:
+                    self.coordination.queues.overwritten(position)  # if the key is a job, its worker loses it
+            new_items[key] = Item(stored_key, value, revision, position)
+            changes.append(KeyChange(position, stored_key, value, revision, previous_value, "set", previous_revision))
         self._changes.rows += changes
         self._events += changes
         self.next_position = next_position
@@ -692,7 +694,7 @@ class KeyMap:
         if item is not None:
             self.revision += 1  # increase the revision before changing the map: `copy` relies on that
             if self._views:
-                self._views.keep(key, item, None)
+                self._views.keep(key, item, None)  # open views must go on showing the item
             del self.items[key]
             if self.key_index is not None:
                 self._update_index([(key, item.key, False)])
@@ -701,31 +703,31 @@ class KeyMap:
 
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
-        removed = self._pop_all(dict.fromkeys(keys))
-        self.coordination.forget_keys(item.position for item in paced(removed))
+        removed_items = self._pop_all(dict.fromkeys(keys))
+        self.coordination.forget_keys(item.position for item in paced(removed_items))
         revision = self.revision
         changes = [
             KeyChange(item.position, item.stored_key, None, revision, item.value, kind, item.revision)
-            for item in paced(removed)
+            for item in paced(removed_items)
         ]
         self._changes.rows += changes
         self._events += changes
 
-    def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
+    def _pop_all(self, keys: Mapping[Hashable, None]) -> list[Item]:
         """Remove keys as one change, and return their items. The caller must record the change, and have
         `coordination` forget the keys."""
         self.revision += 1
-        if len(pending) >= MAX_QUEUED:
+        if len(keys) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
-        final_map = self._overlay(pending)
-        removed = [*map(self.items.pop, paced(pending))]
-        self._update_index((key, item.key, False) for key, item in zip(paced(pending), removed, strict=True))
+        final_map = self._overlay(keys)  # from here on, readers see all the keys as removed
+        removed_items = [*map(self.items.pop, paced(keys))]
+        self._update_index((key, item.key, False) for key, item in zip(paced(keys), removed_items, strict=True))
         self.readable = final_map
-        self.item_bytes -= self.weights.weigh(removed)
+        self.item_bytes -= self.weights.weigh(removed_items)
         if self.quotas:
-            for item in paced(removed):
+            for item in paced(removed_items):
                 self.quotas.before_removal(item)
-        return removed
+        return removed_items
 
     def evict(self, victims: dict[Hashable, Item], size: int) -> None:
         """Record that the current revision evicts the `victims`, none of which is a job.
@@ -765,26 +767,26 @@ class KeyMap:
 
     def keys_under(self, prefix: str) -> list[str]:
         """Return the str keys with this prefix, in insertion order."""
-        few = self.few_under(prefix)
-        return KeyRange(prefix).among(paced(self.items)) if few is None else few
+        keys = self.few_under(prefix)
+        return KeyRange(prefix).among(paced(self.items)) if keys is None else keys
 
     def few_under(self, prefix: str) -> list[str] | None:
         """Like `keys_under`, but return None if that would take a scan. Not for the map of a partial copy."""
-        keys = KeyRange(prefix)
+        key_range = KeyRange(prefix)
         self.key_runs.advance(self.next_position)
-        most = min(len(self.items) // INDEX_COST, FOUND_AT_ONCE)
-        items = self.key_runs.within(keys, most, self.next_position)
+        max_keys = min(len(self.items) // INDEX_COST, FOUND_AT_ONCE)
+        items = self.key_runs.within(key_range, max_keys, self.next_position)
         if items is None:
             return None
         items.sort(key=attrgetter("position"))
-        return keys.among(map(key_in, items))
+        return key_range.among(map(key_in, items))
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
-        found: list[Hashable] = [*self.keys_under(prefix)]
-        if found:
-            self.clear_keys(_Under(prefix, found), prefix)
-        return len(found)
+        keys: list[Hashable] = [*self.keys_under(prefix)]
+        if keys:
+            self.clear_keys(_Under(prefix, keys), prefix)
+        return len(keys)
 
     def clear_keys(self, keys: Mapping[Hashable, None], prefix: str) -> None:
         """Like `remove_all`, but with as little work per key as possible. All keys must begin with `prefix`."""
@@ -808,16 +810,16 @@ class KeyMap:
                 self.key_index = index
             index.advance(self.items, min(len(self.items) // INDEX_COST, ADVANCE_AT_ONCE))
 
-    def few_in(self, keys: KeyRange) -> list[str] | None:
+    def few_in(self, key_range: KeyRange) -> list[str] | None:
         """Return the keys of a range in insertion order, or None if a full scan would be faster."""
         index = self.key_index
-        most = len(self.items) // INDEX_COST
-        if index is None or not index.filled or index.queued > most:
+        max_keys = len(self.items) // INDEX_COST
+        if index is None or not index.filled or index.queued > max_keys:
             return None
-        found = index.within(keys, most + 1, timeout=0.0)
-        if found is None or len(found) > most:
+        keys_in_range = index.within(key_range, max_keys + 1, timeout=0.0)
+        if keys_in_range is None or len(keys_in_range) > max_keys:
             return None
-        return sorted(found, key=lambda key: self.items[key].position)
+        return sorted(keys_in_range, key=lambda key: self.items[key].position)
 
     def show(self, pending: dict[Hashable, Item | None], *, in_place: bool) -> None:
         """Let readers see all these changes at once, and move them to `items`. Evicted keys disappear at that moment.
@@ -846,12 +848,12 @@ class KeyMap:
     def _move_to_items(self, pending: dict[Hashable, Item | None]) -> None:
         """Store or remove each key, and notify the index unless the key only gets a new value."""
         for key, item in paced(pending.items()):
-            present = self.items.get(key)
+            old_item = self.items.get(key)
             _put_in(self.items, key, item)
             if item is None:
-                if present is not None:
-                    self._update_index([(key, present.key, False)])
-            elif present is None or item.position != present.position:
+                if old_item is not None:
+                    self._update_index([(key, old_item.key, False)])
+            elif old_item is None or item.position != old_item.position:
                 self._update_index([(key, item.key, True)])
 
     def _overlay(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
@@ -869,8 +871,8 @@ class KeyMap:
 
 def _put_in(items: dict[Hashable, Item], key: Hashable, item: Item | None) -> None:
     """Store or remove a key in a map. A key that was removed and stored again goes to the end."""
-    present = items.get(key)
-    if present is not None and (item is None or item.position != present.position):
+    old_item = items.get(key)
+    if old_item is not None and (item is None or item.position != old_item.position):
         del items[key]
     if item is not None:
         items[key] = item

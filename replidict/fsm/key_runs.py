@@ -35,46 +35,46 @@ class KeyRuns:
         self._items = items
         self._runs: list[tuple[str, ...]] = []
         self._unsorted: list[Hashable] = []
-        self._taken = 0  # how many keys were taken from the map
-        self._position = 0  # keys from this position on have not been taken yet
+        self._copied_count = 0  # how many keys were copied from the map into `_unsorted`
+        self._copied_before = 0  # keys from this position on have not been copied yet
 
     def advance(self, next_position: int) -> bool:
         """Sort another run, if there are enough new keys. Returns whether there may be more to do."""
-        if self._taken > 2 * len(self._items):  # most keys in the runs are stale, so start over
+        if self._copied_count > 2 * len(self._items):  # most keys in the runs are stale, so start over
             self._runs = []
             self._unsorted = []
-            self._taken = 0
-            self._position = 0
+            self._copied_count = 0
+            self._copied_before = 0
         if not self._unsorted:
             if self._count_new(next_position) < RUN:
                 return False
             self._unsorted = [*self._new_keys(next_position)]
-            self._taken += len(self._unsorted)
-            self._position = next_position
+            self._copied_count += len(self._unsorted)
+            self._copied_before = next_position
         self._runs.append(tuple(sorted([key for key in self._unsorted[-RUN:] if type(key) is str])))
         del self._unsorted[-RUN:]
         return True
 
-    def within(self, keys: KeyRange, most: int, next_position: int) -> list[Item] | None:
-        """Return the items of a range, in no particular order. Returns None if there may be more than `most`, or if too
-        many keys are not sorted yet."""
+    def within(self, key_range: KeyRange, max_keys: int, next_position: int) -> list[Item] | None:
+        """Return the items of a range, in no particular order. Returns None if there may be more than `max_keys`, or if
+        too many keys are not sorted yet."""
         if len(self._unsorted) + self._count_new(next_position) > UNSORTED_MAX:
             return None
-        first, behind = keys.bounds()
-        found = keys.among(self._unsorted) + keys.among(self._new_keys(next_position))
+        first, end = key_range.bounds()
+        candidates = key_range.among(self._unsorted) + key_range.among(self._new_keys(next_position))
         for run in self._runs:
-            if len(found) > most:
+            if len(candidates) > max_keys:
                 break
             start = bisect_left(run, first)
-            stop = None if behind is None else bisect_left(run, behind)
-            found += run[start:stop]
-        if len(found) > most:
+            stop = None if end is None else bisect_left(run, end)
+            candidates += run[start:stop]
+        if len(candidates) > max_keys:
             return None
-        return [item for item in map(self._items.get, dict.fromkeys(found)) if item is not None]
+        return [item for item in map(self._items.get, dict.fromkeys(candidates)) if item is not None]
 
     def _count_new(self, next_position: int) -> int:
-        return min(next_position - self._position, len(self._items))
+        return min(next_position - self._copied_before, len(self._items))
 
     def _new_keys(self, next_position: int) -> Iterator[Hashable]:
-        """Return the keys that have not been taken yet. If some of them were removed, older keys take their place."""
+        """Return the keys that have not been copied yet. If some of them were removed, older keys take their place."""
         return islice(reversed(self._items), self._count_new(next_position))

@@ -80,26 +80,26 @@ class LoadedDeadlines:
     ) -> Iterator[tuple[str, bytes]]:
         """Make a record of each row that holds a key's deadline, and yield all other rows. `items` is the dict to which
         the rows belong. To save memory, an equal record in `known` is reused."""
-        keys: dict[int, Hashable] = {}  # by position; built only if there is any deadline
+        key_by_position: dict[int, Hashable] = {}  # by position; built only if there is any deadline
         for name, data in rows:
             if not name.startswith(DEADLINE_ROW):
                 yield name, data
                 continue
-            keys = keys or {item.position: key for key, item in items.items()}
+            key_by_position = key_by_position or {item.position: key for key, item in items.items()}
             position = int(name.removeprefix(DEADLINE_ROW))
             row = _decode_deadline(data)
-            at = NEVER if row.deadline is None else row.deadline
+            deadline = NEVER if row.deadline is None else row.deadline
             lease_id = NO_LEASE if row.lease is None else row.lease
-            if position in keys:
-                key = keys[position]
+            if position in key_by_position:
+                key = key_by_position[position]
                 records = self.expiring
                 position = items[key].position  # share the item's int object, to save memory
             else:  # the key was cleared
                 key = None
                 records = self.orphans
-            record = ExpiringKey(at, position, key, lease_id, row.wall_ms)
-            old = known.get(position)
-            records[position] = old if old is not None and old == record else record
+            record = ExpiringKey(deadline, position, key, lease_id, row.wall_ms)
+            known_record = known.get(position)
+            records[position] = known_record if known_record is not None and known_record == record else record
 
 
 class LeaseTable:
@@ -206,24 +206,24 @@ class LeaseTable:
 
     def detach(self, position: int) -> None:
         """Forget the deadline and the lease of a key that was removed or made permanent."""
-        expiring = self.expiring.get(position)
-        if expiring is None:
+        record = self.expiring.get(position)
+        if record is None:
             return
-        if expiring.lease_id != NO_LEASE:
-            del self.open[expiring.lease_id].keys[position]
-        self.replaced.setdefault(position, expiring)
+        if record.lease_id != NO_LEASE:
+            del self.open[record.lease_id].keys[position]
+        self.replaced.setdefault(position, record)
         self._clock.keys.remove(position)
 
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
-        found = list(filter(self.expiring.__contains__, positions))
-        for position in paced(found):
-            expiring = self.expiring[position]
-            self.orphans[position] = expiring
-            if expiring.lease_id != NO_LEASE:
-                del self.open[expiring.lease_id].keys[position]
-        self._clock.keys.remove_all(paced(found))
-        return found
+        orphaned = list(filter(self.expiring.__contains__, positions))
+        for position in paced(orphaned):
+            record = self.expiring[position]
+            self.orphans[position] = record
+            if record.lease_id != NO_LEASE:
+                del self.open[record.lease_id].keys[position]
+        self._clock.keys.remove_all(paced(orphaned))
+        return orphaned
 
     def delete_orphan(self, position: int) -> None:
         """Delete the row that `orphan` has left for this position, if any."""
@@ -256,11 +256,11 @@ class LeaseTable:
 
     def lease_row(self, lease: int) -> bytes | None:
         """Return the row of a lease, or None if there is no such lease."""
-        known = self.open.get(lease)
+        entry = self.open.get(lease)
         deadline = self._clock.leases.get(lease)
-        if known is None or deadline is None:
+        if entry is None or deadline is None:
             return None
-        return _pack((known.ttl_ms, deadline) if known.token_id is None else (known.ttl_ms, deadline, known.token_id))
+        return _pack((entry.ttl_ms, deadline) if entry.token_id is None else (entry.ttl_ms, deadline, entry.token_id))
 
     def record_at(self, position: int) -> ExpiringKey | None:
         """Return the record behind the row for this position, or None if there is no such row."""
@@ -276,10 +276,10 @@ class LeaseTable:
 
     def load(self, leases: Iterable[tuple[int, bytes]], deadlines: LoadedDeadlines) -> None:
         """Load the leases from their rows, and take ownership of the `deadlines`."""
-        for number, data in leases:
-            lease = msgspec.msgpack.decode(data, type=_LeaseRow)
-            self._add(number, LeaseRecord(lease.ttl_ms, token_id=lease.token_id))
-            self._clock.leases.set(number, lease.deadline)
+        for lease, data in leases:
+            row = msgspec.msgpack.decode(data, type=_LeaseRow)
+            self._add(lease, LeaseRecord(row.ttl_ms, token_id=row.token_id))
+            self._clock.leases.set(lease, row.deadline)
         self.expiring = deadlines.expiring
         self.orphans = deadlines.orphans
         self._clock.keys.load(self.expiring)

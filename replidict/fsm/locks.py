@@ -101,13 +101,13 @@ class LockTable:
             lock.queue[request] = ticket
             self.waiters += 1
             self._of_lease.setdefault(ticket.lease, {})[request] = name
-            self._settle(name, lock)
+            self._settle(name, lock)  # grants the request at once if it need not wait
         if request in lock.holders:
             return lock.holders[request].token
         if wait:
             return None
         # This request was last in the queue, so removing it can't unblock another one.
-        self._leave(lock, request)
+        self._remove_request(lock, request)
         return False
 
     def release(self, name: str, request: int) -> bool | None:
@@ -116,10 +116,10 @@ class LockTable:
         lock = self.by_name.get(name)
         if lock is None or (request not in lock.holders and request not in lock.queue):
             return None
-        held = request in lock.holders
-        self._leave(lock, request)
+        was_holder = request in lock.holders
+        self._remove_request(lock, request)
         self._settle(name, lock)
-        return held
+        return was_holder
 
     def break_(self, name: str, token: int) -> bool:
         """Take a lock away from the holder with this token. Returns whether there was such a holder."""
@@ -141,16 +141,16 @@ class LockTable:
     def end(self, leases: Iterable[int]) -> None:
         """Release the locks of leases that have ended. All requests of these leases are removed before any of the locks
         is granted again."""
-        touched = set()
+        lock_names = set()
         for lease in leases:
             for request, name in list(self._of_lease.get(lease, {}).items()):
-                self._leave(self.by_name[name], request)
-                touched.add(name)
+                self._remove_request(self.by_name[name], request)
+                lock_names.add(name)
             self._of_lease.pop(lease, None)
-        for name in sorted(touched):
+        for name in sorted(lock_names):
             self._settle(name, self.by_name[name])
 
-    def _leave(self, lock: LockRecord, request: int) -> None:
+    def _remove_request(self, lock: LockRecord, request: int) -> None:
         self.holders -= request in lock.holders
         self.waiters -= request in lock.queue
         ticket = lock.holders.pop(request, None) or lock.queue.pop(request)
@@ -173,7 +173,7 @@ class LockTable:
             lock.holders[ticket.request] = ticket
             self.holders += 1
             self.waiters -= 1
-            self._requests.append(ticket.request)
+            self._requests.append(ticket.request)  # so that its waiting caller is woken
         if not lock.holders:
             del self.by_name[name]
             self.of_transactions.pop(name, None)

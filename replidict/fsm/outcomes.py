@@ -166,16 +166,16 @@ def in_columns(rows: Iterable[tuple[int, bytes, bytes, int]]) -> Iterator[Column
     """Group rows of (position, key, value, revision)."""
     rows = iter(rows)
     while True:
-        part = []
-        size = 0
+        batch = []
+        value_bytes = 0
         for row in islice(rows, COLUMN_ROWS):
-            part.append(row)
-            size += len(row[2])  # the value
-            if size >= COLUMN_BYTES:
+            batch.append(row)
+            value_bytes += len(row[2])  # the value
+            if value_bytes >= COLUMN_BYTES:
                 break
-        if not part:
+        if not batch:
             return
-        yield Columns(*zip(*part, strict=True))
+        yield Columns(*zip(*batch, strict=True))
 
 
 class KeyChange(WithKey, frozen=True, gc=False):
@@ -273,7 +273,8 @@ class Changes(msgspec.Struct):
         return positions + [item.position for item in paced(self.deleted)]
 
     def absorb(self, *later: Changes) -> None:
-        """Add the changes that later entries have made."""
+        """Merge the changes of later entries into this object. The totals are taken from the last one. If any of them
+        has cleared the dict, the changes to keys before that are dropped."""
         last = later[-1]
         self.index = last.index
         self.revision = last.revision

@@ -35,9 +35,9 @@ def adopt_entries(keys: KeyMap, op: cmd.AdoptEntries) -> cmd.Result:
     if op.prefix in keys.coordination.queues.series:
         return False
     # Keys are in insertion order, so those that were added after `empty_at` come last.
-    later = takewhile(lambda pair: pair[1].revision > op.empty_at, reversed(keys.items.items()))
-    found = [(number, item.position) for key, item in later if (number := number_in(op.prefix, key)) is not None]
-    keys.coordination.queues.begin(op.prefix, op.jobs, found)
+    newer = takewhile(lambda pair: pair[1].revision > op.empty_at, reversed(keys.items.items()))
+    entries = [(number, item.position) for key, item in newer if (number := number_in(op.prefix, key)) is not None]
+    keys.coordination.queues.begin(op.prefix, op.jobs, entries)
     return True
 
 
@@ -63,9 +63,9 @@ def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
     """Apply `Append`: store the new entry, and remove the oldest ones if the stream has more than `keep`."""
     series = keys.coordination.queues.begin(op.prefix, jobs=False)
     number, key = next_entry(keys, op.prefix, series)
-    series, surplus = series.with_last(number, op.keep)
-    old_keys = _existing_keys(keys, op.prefix, surplus)
-    if len(old_keys) > keys.coordination.limit:  # `keep` has been lowered
+    series, old_numbers = series.with_last(number, op.keep)
+    old_keys = _existing_keys(keys, op.prefix, old_numbers)
+    if len(old_keys) > keys.coordination.limit:  # so many that `keep` must have been lowered: remove them in bulk
         keys.clear_keys(dict.fromkeys(old_keys), op.prefix)
         old_keys = []
     if old_keys:  # readers must see the removals and the new entry as one change
@@ -97,8 +97,8 @@ def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
     """Apply `PutJob` or `PutUniqueJob`."""
     queues = keys.coordination.queues
     series = queues.begin(op.prefix, jobs=True)
-    if type(op) is cmd.PutUniqueJob and (present := queues.named(op.prefix, op.unique)) is not None:
-        return present
+    if type(op) is cmd.PutUniqueJob and (existing_number := queues.named(op.prefix, op.unique)) is not None:
+        return existing_number
     number, key = next_entry(keys, op.prefix, series)
     keys.store(key, encode_key(key), op.value)
     _add_job(keys, op, series, number, keys.items[key].position)
@@ -154,7 +154,8 @@ def cancel_job(keys: KeyMap, op: cmd.CancelJob) -> cmd.Result:
 
 
 def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
-    """Apply `DestroyEntries`."""
+    """Apply `DestroyEntries`: remove the listed entries. The final operation, which sets `last`, also removes the
+    entries that were added since the listing, and then the stream or queue. Returns whether that is gone."""
     queues = keys.coordination.queues
     queues.check_kind(op.prefix, op.jobs)
     _remove_entries(keys, op.prefix, op.numbers)
@@ -168,17 +169,17 @@ def destroy_entries(keys: KeyMap, op: cmd.DestroyEntries) -> cmd.Result:
         return False
     _remove_entries(keys, op.prefix, [*range(op.last + 1, series.last + 1)])
     if op.jobs and queues.indexes[op.prefix].total:  # a program has stored entries under unusual numbers
-        left = sorted(job.number for job in queues.jobs.values() if job.prefix == op.prefix)
-        _remove_entries(keys, op.prefix, left[:PER_ENTRY_MAX])
-        if len(left) > PER_ENTRY_MAX:
+        remaining = sorted(job.number for job in queues.jobs.values() if job.prefix == op.prefix)
+        _remove_entries(keys, op.prefix, remaining[:PER_ENTRY_MAX])
+        if len(remaining) > PER_ENTRY_MAX:
             return False
     queues.destroy(op.prefix)
     return True
 
 
 def _remove_entries(keys: KeyMap, prefix: str, numbers: list[int]) -> None:
-    if found := _existing_keys(keys, prefix, numbers):
-        keys.remove_all(found)
+    if entry_keys := _existing_keys(keys, prefix, numbers):
+        keys.remove_all(entry_keys)
 
 
 # -- within a transaction ---------------------------------------------------------------------------------------------
@@ -208,7 +209,8 @@ def adds_key(keys: KeyMap, write: EntryWrite) -> bool:
 
 
 def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> None:
-    """Apply writes that have passed `check_entries`, as part of the current revision."""
+    """Add a transaction's jobs and stream entries to `pending`, as part of the current revision, and remove the oldest
+    entries of streams that exceed `keep`. The writes must have passed `check_entries`."""
     queues = keys.coordination.queues
     removals_left = PER_ENTRY_MAX
     for write in writes:
@@ -225,14 +227,14 @@ def add_entries(keys: KeyMap, writes: list[EntryWrite], pending: Pending) -> Non
                 continue
             # Each append may remove one old entry, and all together `removals_left` more. If `keep` has been lowered
             # further, later appends remove the rest.
-            series, surplus = series.with_last(number, op.keep, removals_left + 1)
-            removals_left -= max(len(surplus) - 1, 0)
-            for old_number in surplus:
+            series, old_numbers = series.with_last(number, op.keep, removals_left + 1)
+            removals_left -= max(len(old_numbers) - 1, 0)
+            for old_number in old_numbers:
                 old_key = key_of(op.prefix, old_number)
-                present = pending.get(old_key, keys.items.get(old_key))
-                if present is not None:
+                old_item = pending.get(old_key, keys.items.get(old_key))
+                if old_item is not None:
                     pending[old_key] = None
-                    keys.note_removal(present)
+                    keys.note_removal(old_item)
             _note_entry(keys, op.prefix, series, item)
 
 

@@ -178,24 +178,25 @@ class Series(NamedTuple):
         last = self.last + LOST_AT_MOST
         return self._replace(last=last, gaps=(*self.gaps, (self.last + 1, last)))
 
-    def with_last(self, number: int, keep: int | None, most: float = inf) -> tuple[Series, list[int]]:
+    def with_last(self, number: int, keep: int | None, max_removed: float = inf) -> tuple[Series, list[int]]:
         """Return the series after appending entry `number`, and the numbers of the old entries to remove. Only the
-        newest `keep` entries are kept, or all of them if `keep` is None. No more than `most` are removed."""
+        newest `keep` entries are kept, or all of them if `keep` is None. No more than `max_removed` are removed."""
         if keep is None:
             return Series(number, self.oldest, self.jobs, self.gaps, self.since), []
         oldest = self.oldest
         gaps = self.gaps
-        surplus = list[int]()
+        old_numbers = list[int]()
+        # The entries are the numbers from `oldest` to `number`, except for those in gaps.
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
-        while count > keep and len(surplus) < most:
-            if gaps and oldest == gaps[0][0]:
+        while count > keep and len(old_numbers) < max_removed:
+            if gaps and oldest == gaps[0][0]:  # the first gap begins here, so jump over it
                 oldest = gaps[0][1] + 1
                 gaps = gaps[1:]
             else:
-                surplus.append(oldest)
+                old_numbers.append(oldest)
                 oldest += 1
                 count -= 1
-        return Series(number, oldest, self.jobs, gaps, self.since), surplus
+        return Series(number, oldest, self.jobs, gaps, self.since), old_numbers
 
     def reach(self, number: int) -> Series:
         """Return the series after a program has stored entry `number` directly instead of appending it.
@@ -210,12 +211,12 @@ class Series(NamedTuple):
         the next append would remove the entries that have just come back.
         """
         gaps = self.gaps
-        at = bisect_left(gaps, number, key=itemgetter(1))
+        gap_index = bisect_left(gaps, number, key=itemgetter(1))  # the first gap that doesn't end before it
         if number < self.oldest:  # the numbers between it and the oldest entry become a gap
             new_gaps = [(number + 1, self.oldest - 1), *gaps]
-        elif at < len(gaps) and gaps[at][0] <= number:  # it splits a gap in two
-            gap_first, gap_last = gaps[at]
-            new_gaps = [*gaps[:at], (gap_first, number - 1), (number + 1, gap_last), *gaps[at + 1 :]]
+        elif gap_index < len(gaps) and gaps[gap_index][0] <= number:  # it splits a gap in two
+            gap_first, gap_last = gaps[gap_index]
+            new_gaps = [*gaps[:gap_index], (gap_first, number - 1), (number + 1, gap_last), *gaps[gap_index + 1 :]]
         else:
             return self  # `keep` counts this number already
 
@@ -271,8 +272,8 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
         if self.tried:
             return _pack(self)
         if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
-            return _pack(astuple(self)[:12])
-        return _pack(astuple(self)[:7])
+            return _pack(astuple(self)[:12])  # the fields of level 4
+        return _pack(astuple(self)[:7])  # the fields of level 3
 
 
 decode_job = msgspec.msgpack.Decoder(JobRecord).decode
@@ -378,26 +379,26 @@ class QueueTable:
         self._clock = clock
         self._dirty = dirty
         self._requests = requests
-        self._free: dict[str, list[int]] = {}  # heaps of `_rank`
-        self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
+        self._free_heaps: dict[str, list[int]] = {}  # heaps of `_rank`
+        self._wait_lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
         self._of_lease: dict[int, dict[int, None]] = {}  # the requests of each lease, whether or not they hold a job
 
     # -- entries ------------------------------------------------------------------------------------------------------
 
-    def begin(self, prefix: str, jobs: bool, known: Iterable[tuple[int, int]] = ()) -> Series:
-        """Return the series of a prefix, creating it if necessary. `known` has the numbers and positions of entries
-        that exist without a series, for instance because they were imported.
+    def begin(self, prefix: str, jobs: bool, existing_entries: Iterable[tuple[int, int]] = ()) -> Series:
+        """Return the series of a prefix, creating it if necessary. `existing_entries` has the numbers and positions of
+        entries that exist without a series, for instance because they were imported.
 
         Raises `OtherEntries` if the prefix has a series of the other kind.
         """
         series = self.series.get(prefix)
         if series is None:
-            found = sorted(known)
-            series = Series.of([number for number, _ in found], jobs)
+            entries = sorted(existing_entries)
+            series = Series.of([number for number, _ in entries], jobs)
             if jobs:
                 self.indexes[prefix] = JobIndex()
-                for number, position in found:
-                    self.add(JobRecord(prefix, number, 0), position)
+                for number, position in entries:
+                    self.add(JobRecord(prefix, number, priority=0), position)
             self.note(prefix, series)
         elif series.jobs != jobs:
             raise OtherEntries.of(prefix, series.jobs)
@@ -411,7 +412,7 @@ class QueueTable:
 
     def destroy(self, prefix: str) -> None:
         """Remove a series that has no entries left. Waiting requests stay, and get the jobs of the next queue."""
-        for table in (self.series, self.indexes, self._free):
+        for table in (self.series, self.indexes, self._free_heaps):
             table.pop(prefix, None)
         self._dirty.add(f"series:{prefix}")
 
@@ -425,14 +426,14 @@ class QueueTable:
             return
         if number > series.last:
             needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
-            reached = series.reach(number) if needs_gaps else series._replace(last=number)
-            self.note(prefix, reached.with_few_gaps() if self.has_level_5 else reached)
-        elif self.has_level_6 and not series.jobs:
+            extended = series.reach(number) if needs_gaps else series._replace(last=number)
+            self.note(prefix, extended.with_few_gaps() if self.has_level_5 else extended)
+        elif self.has_level_6 and not series.jobs:  # an old entry of a stream has come back
             revived = series.revive(number, lambda each: key_of(prefix, each) in keys)
             if revived is not series:
-                self.note(prefix, revived.with_few_gaps().with_few_gaps())  # it may have two new gaps
+                self.note(prefix, revived.with_few_gaps().with_few_gaps())  # each call drops one gap at most
         if series.jobs and position not in self.jobs:
-            self.add(JobRecord(prefix, number, 0), position)
+            self.add(JobRecord(prefix, number, priority=0), position)
 
     def note(self, prefix: str, series: Series) -> None:
         """Record a changed series."""
@@ -461,13 +462,13 @@ class QueueTable:
         """Add the job whose key is at `position`. Unless it has failed, it is free after `rest_ms` milliseconds."""
         self.jobs[position] = job
         if job.unique or job.error or self.on_resize:
-            self._resize(job, job.text_bytes, JOB_BYTES)
+            self._count_bytes(job, job.text_bytes, JOB_BYTES)
         self.indexes[job.prefix].add(job)
         if job.failed:
             self.dirty_jobs.add(position)
             return
-        self._free_or_rest(position, job, rest_ms)
-        self._assign(job.prefix)
+        self._free_or_delay(position, job, rest_ms)
+        self._assign_free_jobs(job.prefix)
 
     def take(self, op: cmd.TakeJob) -> bool | None:
         """Give the first free job to a request. Returns True if the request now has a job, None if it waits for one, or
@@ -480,16 +481,16 @@ class QueueTable:
             return True
         if request in self.waiting:
             return None
-        position = self._first_free(prefix)
+        position = self._pop_free_job(prefix)
         if position is not None:
-            self._give(position, request, op.lease)
+            self._give_to_request(position, request, op.lease)
             if isinstance(op, cmd.TakeLimitedJob):
-                self._limit(position, op)
+                self._begin_attempt(position, op)
             return True
         if not op.wait:
             return False
-        line = self._lines.setdefault(prefix, {})
-        turn = self.waiting[next(reversed(line))].turn + 1 if line else 1
+        line = self._wait_lines.setdefault(prefix, {})
+        turn = self.waiting[next(reversed(line))].turn + 1 if line else 1  # after the last in line
         worker = op.worker if type(op) is cmd.TakeJobAs else 0
         self.waiting[request] = Waiting(prefix, op.lease, turn, op.is_limited(), worker)
         line[request] = None
@@ -502,7 +503,7 @@ class QueueTable:
         position = self.held.get(op.request)
         if position is None or not self.jobs[position].reserved:
             return False
-        self._limit(position, op)
+        self._begin_attempt(position, op)
         self._requests.append(op.request)
         return True
 
@@ -512,11 +513,11 @@ class QueueTable:
         """End a request. If it holds a job, the job is delayed by `rest_ms` milliseconds. If `rest_ms` is None,
         exponential backoff is used. The other arguments are as in `EndAttempt`. Returns True if the request held a job,
         False if it was still waiting, or None if there is no such request."""
-        found = self._end(request, rest_ms, error, count, fail)
-        if found is None:
+        record = self._end_request(request, rest_ms, error, count, fail)
+        if record is None:
             return None
-        self._assign(found.prefix)
-        return isinstance(found, JobRecord)
+        self._assign_free_jobs(record.prefix)
+        return isinstance(record, JobRecord)
 
     def pass_on(self, op: cmd.PassJob) -> bool | None:
         """Apply `PassJob`: give the job to a waiting worker that has not tried it, or else give it back to its queue.
@@ -525,9 +526,9 @@ class QueueTable:
         if position is not None:
             job = self.jobs[position]
             tried = (*job.tried, op.worker)
-            request = self._untried(job.prefix, set(tried)) if len(tried) <= TRIED_MAX else None
+            request = self._next_worker_to_try(job.prefix, set(tried)) if len(tried) <= TRIED_MAX else None
             if request is not None:
-                self._release(position, job)
+                self._take_from_worker(position, job)
                 self._set_error(job, op.error)
                 job.attempts -= 1  # the next worker continues the same attempt
                 job.tried = tried
@@ -535,17 +536,18 @@ class QueueTable:
                 return True
         return self.give_back(op.request, op.rest_ms, op.error)
 
-    def _untried(self, prefix: str, tried: set[int]) -> int | None:
-        """Return the first waiting request of a worker that has decoded every job so far or, if there is none, of a
-        worker that is not in `tried`."""
-        found = None
-        for request in self._lines.get(prefix, ()):
+    def _next_worker_to_try(self, prefix: str, tried: set[int]) -> int | None:
+        """Choose the waiting request that gets a job which the workers in `tried` could not decode. Prefers the first
+        worker that has never failed to decode a job, whose `worker` id is 0. Otherwise returns the first that is not in
+        `tried`, or None."""
+        fallback = None
+        for request in self._wait_lines.get(prefix, ()):
             waiting = self.waiting[request]
             if not waiting.worker and self._clock.is_open(waiting.lease):
                 return request
-            if found is None and waiting.worker not in tried and self._clock.is_open(waiting.lease):
-                found = request
-        return found
+            if fallback is None and waiting.worker not in tried and self._clock.is_open(waiting.lease):
+                fallback = request
+        return fallback
 
     def explain(self, position: int, attempts: int, error: str) -> bool:
         """Apply `SetJobError` to the job at this position."""
@@ -567,8 +569,8 @@ class QueueTable:
         self._set_error(job, None)
         if job.unique:
             self.indexes[job.prefix].add_name(job.unique, job.number)
-        self._free_or_rest(position, job, 0)
-        self._assign(job.prefix)
+        self._free_or_delay(position, job, rest_ms=0)
+        self._assign_free_jobs(job.prefix)
         return True
 
     def overwritten(self, position: int) -> None:
@@ -577,7 +579,7 @@ class QueueTable:
         job = self.jobs.get(position)
         if job is not None and job.request and not job.reserved and self.has_level_4:
             self.note_loss(job.request, OVERWRITTEN)
-            self.give_back(job.request, 0, count=False)
+            self.give_back(job.request, rest_ms=0, count=False)
 
     def check_has(self, request: int, position: int | None) -> None:
         """Raise `LeaseLost` if this request does not hold the job whose key is at `position`."""
@@ -589,23 +591,23 @@ class QueueTable:
         job's own worker removes it."""
         job = self.jobs.pop(position)
         if job.unique or job.error or self.on_resize:
-            self._resize(job, -job.text_bytes, -JOB_BYTES)
+            self._count_bytes(job, -job.text_bytes, -JOB_BYTES)
         index = self.indexes[job.prefix]
         if job.request:
             if not finished:
                 self.note_loss(job.request, REMOVED)
-            self._release(position, job)
+            self._take_from_worker(position, job)
         elif job.due:
             self._clock.jobs.set(position, None)
         index.remove(job)
         if not finished:
-            self._prune(job.prefix)
+            self._prune_free_heap(job.prefix)
         self.dirty_jobs.add(position)
 
     def orphan(self, positions: Iterable[int]) -> list[int]:
         """Like `forget` for many removed keys, but leave the rows of the jobs that no worker has. Returns the positions
         of these rows."""
-        found = []
+        orphaned = []
         prefixes = set()
         for position in filter(self.jobs.__contains__, positions):
             job = self.jobs[position]
@@ -614,15 +616,15 @@ class QueueTable:
                 continue
             del self.jobs[position]
             if job.unique or job.error or self.on_resize:
-                self._resize(job, -job.text_bytes, -JOB_BYTES)
+                self._count_bytes(job, -job.text_bytes, -JOB_BYTES)
             self.indexes[job.prefix].remove(job)
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
-                found.append(position)
-        self._clock.jobs.remove_all(paced(found))
+                orphaned.append(position)
+        self._clock.jobs.remove_all(paced(orphaned))
         for prefix in prefixes:
-            self._prune(prefix)
-        return found
+            self._prune_free_heap(prefix)
+        return orphaned
 
     def requests_of(self, lease: int) -> Collection[int]:
         """Return the requests of a lease, whether or not they hold a job."""
@@ -636,77 +638,77 @@ class QueueTable:
     def end(self, leases: Iterable[int], due: Iterable[int]) -> None:
         """Handle the jobs at the positions in `due`, whose delay or time limit has elapsed, and remove the requests of
         the ended `leases`. Free jobs are assigned last, so that no job goes to a request whose lease has ended."""
-        touched = set()
+        prefixes = set()
         for position in due:
             job = self.jobs.get(position)
             if job is None:
                 continue
-            if job.request:
+            if job.request:  # its worker's time limit is over
                 self.note_loss(job.request, TOO_SLOW)
-                self._end(job.request, None, OUT_OF_TIME)
-            else:
+                self._end_request(job.request, rest_ms=None, error=OUT_OF_TIME)
+            else:  # its delay is over
                 self._clock.jobs.set(position, None)
                 self.indexes[job.prefix].delayed.remove(job.number)
-                self._free_or_rest(position, job, 0)
-            touched.add(job.prefix)
+                self._free_or_delay(position, job, rest_ms=0)
+            prefixes.add(job.prefix)
         for lease in leases:
             for request in list(self._of_lease.get(lease, ())):
-                found = self._end(request, None, self.lease_error)
-                assert found is not None
-                touched.add(found.prefix)
+                record = self._end_request(request, rest_ms=None, error=self.lease_error)
+                assert record is not None
+                prefixes.add(record.prefix)
             self._of_lease.pop(lease, None)
-        for prefix in sorted(touched):
-            self._assign(prefix)
+        for prefix in sorted(prefixes):
+            self._assign_free_jobs(prefix)
 
-    def _free_or_rest(self, position: int, job: JobRecord, rest_ms: int) -> None:
+    def _free_or_delay(self, position: int, job: JobRecord, rest_ms: int) -> None:
         """Make a job available: now, or after `rest_ms` milliseconds unless that is 0."""
         job.due = self._clock.now + rest_ms if rest_ms else 0
         if job.due:
             self._clock.jobs.set(position, job.due)
             self.indexes[job.prefix].delayed.add(job.number)
         else:
-            heapq.heappush(self._free.setdefault(job.prefix, []), _rank(job, position))
+            heapq.heappush(self._free_heaps.setdefault(job.prefix, []), _rank(job, position))
         self.dirty_jobs.add(position)
 
-    def _assign(self, prefix: str) -> None:
+    def _assign_free_jobs(self, prefix: str) -> None:
         """Give free jobs to the requests that have waited longest. Stop at a request whose lease has run out."""
-        line = self._lines.get(prefix)
+        line = self._wait_lines.get(prefix)
         while line:
             request = next(iter(line))
             if not self._clock.is_open(self.waiting[request].lease):
                 return
-            position = self._first_free(prefix)
+            position = self._pop_free_job(prefix)
             if position is None:
                 return
             self._give_to_waiting(position, request)
 
     def _give_to_waiting(self, position: int, request: int) -> None:
-        waited = self._leave_line(request)
-        self.jobs[position].reserved = waited.limited
-        self._give(position, request, waited.lease)
+        waiting = self._stop_waiting(request)
+        self.jobs[position].reserved = waiting.limited
+        self._give_to_request(position, request, waiting.lease)
 
-    def _prune(self, prefix: str) -> None:
+    def _prune_free_heap(self, prefix: str) -> None:
         """Drop removed jobs from the heap once they are the majority, so that no request has to skip them all."""
-        free = self._free.get(prefix, ())
-        waiting = self.indexes[prefix].counts()[0]
-        if not waiting:
-            self._free.pop(prefix, None)
-        elif len(free) > 2 * waiting:
-            kept = [rank for rank in free if rank & _POSITION in self.jobs]
-            self._free[prefix] = kept
-            heapq.heapify(kept)
+        old_heap = self._free_heaps.get(prefix, ())
+        free_count = self.indexes[prefix].counts()[0]
+        if not free_count:
+            self._free_heaps.pop(prefix, None)
+        elif len(old_heap) > 2 * free_count:
+            heap = [rank for rank in old_heap if rank & _POSITION_MASK in self.jobs]
+            self._free_heaps[prefix] = heap
+            heapq.heapify(heap)
 
-    def _first_free(self, prefix: str) -> int | None:
+    def _pop_free_job(self, prefix: str) -> int | None:
         """Remove the first free job from the heap, and return its position, or None if no job is free."""
-        free = self._free.get(prefix)
+        free = self._free_heaps.get(prefix)
         while free:
-            position = heapq.heappop(free) & _POSITION
+            position = heapq.heappop(free) & _POSITION_MASK
             if position in self.jobs:  # otherwise its key was removed
                 return position
-        self._free.pop(prefix, None)
+        self._free_heaps.pop(prefix, None)
         return None
 
-    def _give(self, position: int, request: int, lease: int) -> None:
+    def _give_to_request(self, position: int, request: int, lease: int) -> None:
         job = self.jobs[position]
         job.request = request
         job.lease = lease
@@ -716,7 +718,7 @@ class QueueTable:
         self._of_lease.setdefault(lease, {})[request] = None
         self.dirty_jobs.add(position)
 
-    def _limit(self, position: int, limits: cmd.TakeLimitedJob | cmd.StartJob) -> None:
+    def _begin_attempt(self, position: int, limits: cmd.TakeLimitedJob | cmd.StartJob) -> None:
         """Begin an attempt with a worker's limits."""
         job = self.jobs[position]
         job.max_attempts = limits.max_attempts
@@ -726,14 +728,15 @@ class QueueTable:
             self._clock.jobs.set(position, job.due)
         self.dirty_jobs.add(position)
 
-    def _end(
+    def _end_request(
         self, request: int, rest_ms: int | None, error: str | None, count: bool = True, fail: bool = False
     ) -> JobRecord | Waiting | None:
-        """End a request. Returns the job if the request held one, its `Waiting` record if it was waiting, or None if
-        there is no such request."""
+        """End a request. Its job, if any, is put back into the queue or marked as failed; the arguments are those of
+        `give_back`. Returns the job, the `Waiting` record if the request was waiting, or None if there is no such
+        request."""
         position = self.held.get(request)
         if position is None:
-            return self._leave_line(request) if request in self.waiting else None
+            return self._stop_waiting(request) if request in self.waiting else None
         job = self.jobs[position]
         if rest_ms == UNSEEN or job.reserved:  # the worker never began this attempt
             rest_ms = 0
@@ -747,8 +750,8 @@ class QueueTable:
         if fail or was_last_attempt:
             self._fail(position, job)
         else:
-            self._release(position, job)
-            self._free_or_rest(position, job, _rest_after(job.attempts) if rest_ms is None else rest_ms)
+            self._take_from_worker(position, job)
+            self._free_or_delay(position, job, _backoff_ms(job.attempts) if rest_ms is None else rest_ms)
         return job
 
     def _fail(self, position: int, job: JobRecord) -> None:
@@ -757,33 +760,34 @@ class QueueTable:
         job.failed = True
         if job.error is None:
             self._set_error(job, GIVEN_BACK)
-        self._release(position, job)
+        self._take_from_worker(position, job)
         index.failed.add(job.number)
         if job.unique:
             index.remove_name(job.unique, job.number)
         self.dirty_jobs.add(position)
 
     def _set_error(self, job: JobRecord, error: str | None) -> None:
-        self._resize(job, text_bytes(error) - text_bytes(job.error), 0)
+        self._count_bytes(job, text_bytes(error) - text_bytes(job.error), 0)
         job.error = error
 
-    def _resize(self, job: JobRecord, for_texts: int, for_job: int) -> None:
+    def _count_bytes(self, job: JobRecord, for_texts: int, for_job: int) -> None:
         self.text_bytes += for_texts
         if self.on_resize:
             self.on_resize(job, for_texts + for_job)
 
-    def _leave_line(self, request: int) -> Waiting:
-        waited = self.waiting.pop(request)
-        line = self._lines[waited.prefix]
+    def _stop_waiting(self, request: int) -> Waiting:
+        """Remove a request from those that wait for a job, and return its record."""
+        waiting = self.waiting.pop(request)
+        line = self._wait_lines[waiting.prefix]
         del line[request]
         if not line:
-            del self._lines[waited.prefix]
-        del self._of_lease[waited.lease][request]
+            del self._wait_lines[waiting.prefix]
+        del self._of_lease[waiting.lease][request]
         self._requests.append(request)
         self._dirty.add(f"waiting:{request}")
-        return waited
+        return waiting
 
-    def _release(self, position: int, job: JobRecord) -> None:
+    def _take_from_worker(self, position: int, job: JobRecord) -> None:
         """Take a job away from its worker."""
         del self.held[job.request]
         del self._of_lease[job.lease][job.request]
@@ -831,16 +835,16 @@ class QueueTable:
 
     def load(
         self,
-        series: Iterator[tuple[str, bytes]],
-        jobs: Iterator[tuple[int, bytes]],
-        waiting: Iterator[tuple[int, bytes]],
+        series_rows: Iterator[tuple[str, bytes]],
+        job_rows: Iterator[tuple[int, bytes]],
+        waiting_rows: Iterator[tuple[int, bytes]],
         items: Mapping[Hashable, Item],
     ) -> None:
         """Load all series, jobs and waiting requests from their rows, and from the dict's `items`."""
-        self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series}
+        self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series_rows}
         self.indexes = {prefix: JobIndex() for prefix, each in self.series.items() if each.jobs}
         self._load_jobs_without_rows(items)
-        self.jobs.update((position, decode_job(data)) for position, data in jobs)
+        self.jobs.update((position, decode_job(data)) for position, data in job_rows)
         for position, job in self.jobs.items():
             index = self.indexes[job.prefix]
             index.add(job)
@@ -854,14 +858,14 @@ class QueueTable:
             elif job.due:
                 index.delayed.add(job.number)
             elif not job.failed:
-                self._free.setdefault(job.prefix, []).append(_rank(job, position))
-        for free in self._free.values():
-            heapq.heapify(free)
-        found = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in waiting}
-        for request, waited in sorted(found.items(), key=lambda pair: pair[1].turn):
-            self.waiting[request] = waited
-            self._lines.setdefault(waited.prefix, {})[request] = None
-            self._of_lease.setdefault(waited.lease, {})[request] = None
+                self._free_heaps.setdefault(job.prefix, []).append(_rank(job, position))
+        for heap in self._free_heaps.values():
+            heapq.heapify(heap)
+        waiting_requests = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in waiting_rows}
+        for request, record in sorted(waiting_requests.items(), key=lambda pair: pair[1].turn):
+            self.waiting[request] = record
+            self._wait_lines.setdefault(record.prefix, {})[request] = None
+            self._of_lease.setdefault(record.lease, {})[request] = None
 
     def _load_jobs_without_rows(self, items: Mapping[Hashable, Item]) -> None:
         """Make a job with the default state for each entry that was stored at or after its queue's `since`."""
@@ -872,10 +876,10 @@ class QueueTable:
             if type(key) is str and (prefix := key[:-DIGITS]) in since:
                 number = number_in(prefix, key)
                 if number is not None and item.position >= since[prefix]:
-                    self.jobs[item.position] = JobRecord(prefix, number, 0)
+                    self.jobs[item.position] = JobRecord(prefix, number, priority=0)
 
 
-_POSITION = 2**64 - 1
+_POSITION_MASK = 2**64 - 1
 
 
 def _rank(job: JobRecord, position: int) -> int:
@@ -883,7 +887,7 @@ def _rank(job: JobRecord, position: int) -> int:
     return job.priority << 128 | job.number << 64 | position
 
 
-def _rest_after(attempts: int) -> int:
+def _backoff_ms(attempts: int) -> int:
     """Return the backoff in milliseconds for a job that is given back: 0 after the first attempt, then 1, 2, 4, ...
     seconds. This keeps a job that always fails from blocking the queue."""
     return 0 if attempts < 2 else min(1000 * 2 ** min(attempts - 2, 6), LONGEST_REST_MS)

@@ -74,7 +74,7 @@ class StateMachine(KeyMap):
         self.refused_as_full = 0
         """How many operations this node has refused because the dict was full."""
         # What limits the current batch: the dict's size limit if the batch may reach it, or else the quotas, if any.
-        self._limited_by: SizeLimit | QuotaTable | None = None
+        self._batch_limit: SizeLimit | QuotaTable | None = None
         self._evictor = Evictor(self)
         self.system_rows = SystemRows({}, self.coordination.leases)
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
@@ -82,11 +82,11 @@ class StateMachine(KeyMap):
         """The last index for which the digest was computed, and the digest."""
         self._codec = codec
         self._fully_labelled = False
-        self._acting_for: str | None = None  # the id of the token whose operation is being performed
+        self._current_token_id: str | None = None  # the id of the token whose operation is being performed
         self._token_work = 0  # the `work_of` of the operations of tokens since the last `take_changes`
         self.hidden: list[Hashable] = []
         """The keys that are hidden from readers, because a `Tick` will remove them."""
-        self._retimed: list[Hashable] = []
+        self._keys_with_new_deadline: list[Hashable] = []
         self._too_many_due = (0, 0)  # the index and time at which `hide_expired` last found too many keys due
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
@@ -114,14 +114,16 @@ class StateMachine(KeyMap):
         self.coordination.load(state.other_rows, state.deadlines, self.items)
         self._evictor.load(state.other_rows)
         self.system_rows = SystemRows(state.other_rows, self.coordination.leases)
+        # The size of the results that each session of a token keeps is not stored, so compute it again.
         for result_sizes in self.coordination.tokens.sessions.values():
             for number in result_sizes.keys() & self.sessions.keys():
                 result_sizes[number] = _result_bytes(self.sessions[number])
         self.applied_index = state.index
         self._changes = Changes()
-        self.take_events()
+        self._earlier_events = []
+        self._events = []
         self._digest = state.hashes
-        self.digest()
+        self._update_digested()
 
     def use_settings(self, rows: Mapping[str, bytes]) -> None:
         """Load the feature level, the term ids, the size limit and the other `SETTINGS` from these system rows."""
@@ -137,41 +139,41 @@ class StateMachine(KeyMap):
         self.revision = revision
         self.settled = revision
         self._changes = Changes()
-        self.digest()
+        self._update_digested()
 
     def take_changes(self) -> Changes:
-        """Return the changes since the last call, for the store to write. Also passes them on to the digest and to
-        `system_rows`."""
-        taken = self._changes
+        """Return the changes since the last call, for the store to write, and begin to collect new ones. Also passes
+        them on to the digest and to `system_rows`."""
+        changes = self._changes
         self._token_work = 0
-        taken.index = self.applied_index
-        taken.revision = self.revision
-        taken.next_position = self.next_position
-        taken.keys = len(self.items)
-        taken.session_count = len(self.sessions)
+        changes.index = self.applied_index
+        changes.revision = self.revision
+        changes.next_position = self.next_position
+        changes.keys = len(self.items)
+        changes.session_count = len(self.sessions)
         coordination = self.coordination
         if (
-            coordination.dirty
-            or coordination.leases.replaced
-            or coordination.queues.dirty_jobs
-            or coordination.changed_earlier
+            coordination.dirty  # the clock, a lease, a lock, a queue or a token has changed
+            or coordination.leases.replaced  # the deadline of a key has changed
+            or coordination.queues.dirty_jobs  # a job has changed
+            or coordination.cleared_job_rows  # a job had changed before its key was cleared
         ):
-            taken.system_rows.update(coordination.changed_rows)
-            taken.requests = tuple(coordination.requests)
+            changes.system_rows.update(coordination.changed_rows)
+            changes.requests = tuple(coordination.requests)
             coordination.dirty.clear()
             coordination.queues.dirty_jobs.clear()
             coordination.requests.clear()
-            coordination.changed_earlier.clear()
-        if self._retimed:
-            taken.retimed = tuple(self._retimed)
-            self._retimed = []
-        taken.digest = partial(self._digest_at, self.applied_index)
-        self._digest.follow(taken, self.system_rows)
-        if taken.system_rows:
-            self.system_rows.follow(taken.system_rows)
-        taken.system_row_count = self.system_rows.count
+            coordination.cleared_job_rows.clear()
+        if self._keys_with_new_deadline:
+            changes.retimed = tuple(self._keys_with_new_deadline)
+            self._keys_with_new_deadline = []
+        changes.digest = partial(self._digest_at, self.applied_index)
+        self._digest.add_changes(changes, self.system_rows)  # first, because it needs the old system rows
+        if changes.system_rows:
+            self.system_rows.apply_changes(changes.system_rows)
+        changes.system_row_count = self.system_rows.count
         self._changes = Changes()
-        return taken
+        return changes
 
     @property
     def has_many_changes(self) -> bool:
@@ -185,9 +187,12 @@ class StateMachine(KeyMap):
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
-        made = self._digest.with_counters(self.revision, self.next_position)
-        self.digested = (self.applied_index, made)
-        return made
+        self._update_digested()
+        return self.digested[1]
+
+    def _update_digested(self) -> None:
+        """Compute the digest, and store it with its index in `digested`, which the node's status shows."""
+        self.digested = (self.applied_index, self._digest.with_counters(self.revision, self.next_position))
 
     def digest_is_slow(self) -> bool:
         """Whether `digest` would take a long time now, because many keys have just changed."""
@@ -234,29 +239,30 @@ class StateMachine(KeyMap):
             return True
         for key, item in snapshot.items.items():
             if item.revision <= self.revision:
-                own = self.items.get(key)
-                if own is None or own.revision != item.revision or own.value != item.value:
+                own_item = self.items.get(key)
+                if own_item is None or own_item.revision != item.revision or own_item.value != item.value:
                     return True
         return False
 
     def apply(self, index: int, command: bytes) -> Outcome:
         """Apply the entry at `index`, which must be `applied_index + 1`.
 
-        Raises `StorageError` if that fails on this machine (rule 2). The state machine must not be used afterwards.
+        A refused operation is reported in its result. Any other failure raises `StorageError`, because skipping the
+        entry would make this node diverge. The state machine must not be used afterwards.
         """
         try:
             if self.hidden and cmd.changes_state(command) and not cmd.is_tick(command):
-                # The `Tick` was lost when the leader changed. This entry may extend the ttl of a hidden key, so show
-                # them all again.
+                # Expired keys were hidden because a `Tick` was to remove them next, but it was lost with its leader.
+                # This entry may extend the ttl of one of them, so show them all again.
                 self._show_hidden()
             outcome: Outcome = None
             match cmd.decode_at(index, command):
                 case cmd.Batch() as batch:
                     limit = self.size_limit
                     if limit and size_of(self) + MOST_GROWTH * len(command) > limit.bytes:
-                        self._limited_by = limit  # this batch might fill the dict
+                        self._batch_limit = limit  # this batch might fill the dict
                     else:
-                        self._limited_by = self.quotas
+                        self._batch_limit = self.quotas
                     results = self._apply_batch(index, batch)
                     outcome = BatchApplied(batch.session, batch.sequence, results)
                 case cmd.OpenTokenSession(nonce, token_id):
@@ -264,7 +270,7 @@ class StateMachine(KeyMap):
                         self._open_session(index, token_id)
                         outcome = SessionOpened(nonce, index)
                 case cmd.OpenSession(nonce):
-                    self._open_session(index, None)
+                    self._open_session(index, token_id=None)
                     outcome = SessionOpened(nonce, index)
                 case cmd.BeginTerm(term_id):
                     self._changes.system_rows[term_ids.ROW] = self.term_ids.begin(index, term_id)
@@ -300,25 +306,24 @@ class StateMachine(KeyMap):
             self._end_token(token, "has expired")
 
     def hide_expired(self, milliseconds: int) -> bool:
-        """Hide the keys that the next log entry will remove. That entry is a `Tick` with the time `milliseconds`.
-        Returns whether any keys are hidden.
+        """Hide from readers the expired keys that the next log entry will remove. That entry is a `Tick` with the time
+        `milliseconds`. Returns whether any keys are hidden.
 
-        Nothing is hidden if the `Tick` will leave something overdue, because readers must then wait for later entries
-        anyway, or if it will also evict keys. If another change is applied before the `Tick`, readers see these keys
-        again.
+        Nothing is hidden if too much is due for one `Tick`, because readers must then wait for later entries anyway, or
+        if the `Tick` will also evict keys. If another change is applied before it, readers see these keys again.
         """
         if milliseconds <= self.hidden_by or self.coordination.draining:
             return self.hidden_by > 0
         if self.readable is not self.items and type(self.readable) is not Hiding:
-            return False  # readers are using a `StandIn`
+            return False  # readers don't use the map directly at the moment (see `StandIn`)
         if self._too_many_due == (self.applied_index, milliseconds):
-            return False
-        due = self.coordination.due(milliseconds)
-        if not due.is_last:
+            return False  # the last call has found that already
+        cleanup = self.coordination.due(milliseconds)
+        if not cleanup.is_last:
             self._too_many_due = (self.applied_index, milliseconds)
             return False
-        if due.keys:
-            self._hide(due.keys, milliseconds)
+        if cleanup.keys:
+            self._hide(cleanup.keys, milliseconds)
         return self.hidden_by > 0
 
     def _hide(self, keys: list[Hashable], milliseconds: int) -> None:
@@ -347,7 +352,8 @@ class StateMachine(KeyMap):
                 f"the cluster has moved to feature level {level}, but this release of replidict supports only {LEVEL}, "
                 "so this node has stopped. Upgrade replidict here and open the dict again; nothing is lost"
             )
-        # A session may have a batch without labels on its way, even though the dict is still empty.
+        # From `LABEL_LEVEL` on, values of a custom codec carry a label. Record it if no value can lack one: the dict is
+        # empty, and there is no session that could still have an unlabelled write on its way.
         if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
             self._fully_labelled = True
             self._changes.system_rows["fully_labelled"] = msgspec.msgpack.encode(True)
@@ -378,13 +384,13 @@ class StateMachine(KeyMap):
         coordination.begin_batch()
         token_id = coordination.tokens.owners.get(batch.session)
         if token_id is not None:
-            results = self._perform_for(coordination.tokens.by_id[token_id], operations)
+            results = self._perform_for_token(coordination.tokens.by_id[token_id], operations)
         elif coordination.clock.deadlines and coordination.has_overdue:
             results = self._perform_with_overdue(operations, self._perform)
         elif len(operations) == 1:
             results = [self._perform(operations[0])]
         else:
-            put_results = self._put_all(operations) if self._limited_by is None else None
+            put_results = self._put_all(operations) if self._batch_limit is None else None
             results = put_results or [*map(self._perform, paced(operations))]
 
         # A plain write may have stored a key that is named like an entry of a stream or queue.
@@ -413,7 +419,7 @@ class StateMachine(KeyMap):
         counted separately, and so are those without a token."""
         tokens = self.coordination.tokens
         tokens.forget_session(index)  # a restored dict may still have a row with this number
-        session = Session(0, index, ())
+        session = Session(sequence=0, used=index, replies=())
         self.sessions[index] = session
         self._changes.sessions[index] = session
         if token_id is None:
@@ -460,13 +466,14 @@ class StateMachine(KeyMap):
         coordination.expire_overdue(position for _, position in islice(overdue, added))
         return results
 
-    def _perform(self, operation: cmd.Operation, checks: guard.TokenGuard | None = None) -> cmd.Result:
-        """Perform one operation, and return its result. `checks` is the guard of the token that has sent it, if any. A
+    def _perform(self, operation: cmd.Operation, token_guard: guard.TokenGuard | None = None) -> cmd.Result:
+        """Perform one operation, and return its result. If a token has sent it, `token_guard` checks it first. A
         refused operation changes nothing, and its result is the str "ErrorName: message"."""
         try:
-            if checks is not None:
-                return self._perform_guarded(operation, checks)
-            if self._limited_by is not None and type(operation) is not cmd.AsToken:
+            if token_guard is not None:
+                return self._perform_guarded(operation, token_guard)
+            # An `AsToken` comes back here with the operation that it wraps, which is then checked against the limits.
+            if self._batch_limit is not None and type(operation) is not cmd.AsToken:
                 return self._perform_within_limits(operation)
             return _PERFORM[type(operation)](self, operation)
         except Malformed as refused:
@@ -483,84 +490,85 @@ class StateMachine(KeyMap):
         growth = growth_of(self, op)
         evictions = []
         if quotas and growth:
-            access = None if self._acting_for is None else self.coordination.tokens.by_id[self._acting_for].access
+            token_id = self._current_token_id
+            access = None if token_id is None else self.coordination.tokens.by_id[token_id].access
             try:
                 evictions = self._evictor.plan(quotas, growth, access)
             except OverQuota as refused:
-                if self._may_write(op):  # an operation whose conditions fail writes nothing, so it needs no room
+                if self._conditions_hold(op):  # otherwise it writes nothing, so it needs no room
                     return f"DictFull: {refused}"
-        if type(self._limited_by) is SizeLimit:
+        if type(self._batch_limit) is SizeLimit:
             evicted_bytes = sum(size for _, _, size, _ in evictions)
-            op = self._limited_by.admit(self, op, growth, evicted_bytes, self._may_write)
-        if quotas and evictions:  # they are carried out only once the operation changes a key
+            op = self._batch_limit.admit(self, op, growth, evicted_bytes, self._conditions_hold)
+        if quotas and evictions:  # evict only when the operation is about to change its first key
             quotas.make_room = partial(self._evictor.evict, evictions, self.revision)
         try:
             return _PERFORM[type(op)](self, op)
         finally:
             if quotas:
-                quotas.settle(self.items)
+                quotas.settle(self.items)  # count the changed keys towards their quotas
 
     def _set_quota(self, op: cmd.SetQuota) -> cmd.Result:
         had_one = self._evictor.set_quota(op)
-        if type(self._limited_by) is not SizeLimit:
-            self._limited_by = self.quotas  # the rest of this batch must use the new table
+        if type(self._batch_limit) is not SizeLimit:
+            self._batch_limit = self.quotas  # the rest of this batch must use the new table
         return had_one
 
-    def _may_write(self, op: cmd.Operation) -> bool:
+    def _conditions_hold(self, op: cmd.Operation) -> bool:
         """Whether the conditions of an operation are met. Raises `LeaseLost` if its lock or lease is gone."""
         match op:
             case cmd.DatedAdd() if self.has_ended(canonical_key(op.key), op.now_ms):
-                return True
+                return True  # the key is past its wall-clock deadline, so it counts as absent
             case cmd.Add() | cmd.SetDefault():
                 return canonical_key(op.key) not in self.items
             case cmd.Replace():
-                present = self.items.get(canonical_key(op.key))
-                return present is not None and present.revision == op.revision
+                item = self.items.get(canonical_key(op.key))
+                return item is not None and item.revision == op.revision
             case cmd.CompareAndSet():
-                present = self.items.get(canonical_key(op.key))
-                return present is not None and self._equal(present.value, op.expected)
+                item = self.items.get(canonical_key(op.key))
+                return item is not None and self._equal(item.value, op.expected)
             case cmd.TransactUnder():
                 return conflicts_under(self, op) is None
             case cmd.Transact():
                 return conflicts(op, self.items, self.revision) is None
             case cmd.Fenced():
                 self.coordination.locks.check_held(op.name, op.token)
-                return self._may_write(op.operation)
+                return self._conditions_hold(op.operation)
             case cmd.Expiring():
                 if op.lease is not None:
                     self.coordination.leases.check_open(op.lease)
-                return self._may_write(op.operation)
+                return self._conditions_hold(op.operation)
         return True
 
     # -- access tokens ----------------------------------------------------------------------------------------------
 
-    def _perform_for(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
+    def _perform_for_token(self, token: TokenRecord, operations: list[cmd.Operation]) -> list[cmd.Result]:
         """Perform the operations of a token's session. Once their results have reached `RESULT_BYTES_MAX`, the
         remaining operations are refused."""
-        checks = guard.TokenGuard(self, token)
-        room = guard.RESULT_BYTES_MAX
+        token_guard = guard.TokenGuard(self, token)
+        bytes_left = guard.RESULT_BYTES_MAX
 
         def perform(operation: cmd.Operation) -> cmd.Result:
-            nonlocal room
-            result = self._perform(operation, checks) if room > 0 else guard.TOO_MANY_RESULTS
-            room -= guard.result_bytes([result])
+            nonlocal bytes_left
+            result = self._perform(operation, token_guard) if bytes_left > 0 else guard.TOO_MANY_RESULTS
+            bytes_left -= guard.result_bytes([result])
             return result
 
         if self.coordination.has_overdue:
             return self._perform_with_overdue(operations, perform)
         return [*map(perform, paced(operations))]
 
-    def _perform_guarded(self, operation: cmd.Operation, checks: guard.TokenGuard) -> cmd.Result:
+    def _perform_guarded(self, operation: cmd.Operation, token_guard: guard.TokenGuard) -> cmd.Result:
         """Perform an operation for a token, if its guard admits it."""
         self._token_work += work_of(operation)
-        if self._token_work >= BATCH_WORK // 8:  # `paced` alone would wait for 2,000 of these slow operations
+        if self._token_work >= BATCH_WORK // 8:  # these operations may be slow, so send heartbeats between them
             keep_alive()
-        admitted = checks.admit(operation)
-        self._acting_for = checks.token.id
+        admitted_operation = token_guard.admit(operation)
+        self._current_token_id = token_guard.token.id
         try:
-            return None if admitted is None else self._perform(admitted)
+            return None if admitted_operation is None else self._perform(admitted_operation)
         finally:
-            self._acting_for = None
+            self._current_token_id = None
 
     def _as_token(self, op: cmd.AsToken) -> cmd.Result:
         token = self.coordination.tokens.by_id.get(op.token_id)
@@ -568,25 +576,26 @@ class StateMachine(KeyMap):
             raise AccessDenied("the token was revoked or has expired")
         return self._perform(op.operation, guard.TokenGuard(self, token))
 
-    def _limit_results(self, token_id: str, latest: int) -> None:
-        """Drop old results that a token's processes have not acknowledged, if they take too much memory. `latest` is
-        the session that has just written. A process that still needs dropped results gets `OutcomeUnknown`."""
-        sizes = self.coordination.tokens.sessions[token_id]
-        session = self.sessions[latest]
+    def _limit_results(self, token_id: str, session_number: int) -> None:
+        """Drop old results that a token's processes have not acknowledged, if they take too much memory.
+        `session_number` is the session that has just written. A process that still needs dropped results gets
+        `OutcomeUnknown`."""
+        result_sizes = self.coordination.tokens.sessions[token_id]
+        session = self.sessions[session_number]
         while _keeps_too_much(session):
             session = Session(session.sequence, session.used, session.replies[1:])
-        self.sessions[latest] = session
-        self._changes.sessions[latest] = session
-        sizes[latest] = _result_bytes(session)
+        self.sessions[session_number] = session
+        self._changes.sessions[session_number] = session
+        result_sizes[session_number] = _result_bytes(session)
 
         # If the token's sessions together still keep too much, close the least recently used ones.
-        excess = sum(sizes.values()) - guard.RESULT_BYTES_MAX
+        excess = sum(result_sizes.values()) - guard.RESULT_BYTES_MAX
         if excess <= 0:
             return
-        for other in sorted(sizes.keys() - {latest}, key=self._last_use):
-            if excess > 0 and sizes[other]:
-                excess -= sizes[other]
-                self._close_session(other)
+        for other_session in sorted(result_sizes.keys() - {session_number}, key=self._last_use):
+            if excess > 0 and result_sizes[other_session]:
+                excess -= result_sizes[other_session]
+                self._close_session(other_session)
 
     def _revoke_token(self, op: cmd.RevokeToken) -> cmd.Result:
         token = self.coordination.tokens.by_name.get(op.name)
@@ -634,15 +643,15 @@ class StateMachine(KeyMap):
 
     def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
         """Store a value if the operation's condition is met. Returns whether it was met."""
-        if met := self._may_write(op):
+        if met := self._conditions_hold(op):
             self.store(canonical_key(op.key), op.key, op.value)
         return met
 
     def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
         key = canonical_key(op.key)
-        present = self.items.get(key)
-        if present is not None:
-            return present.value
+        item = self.items.get(key)
+        if item is not None:
+            return item.value
         self.store(key, op.key, op.value)
         return op.value
 
@@ -680,7 +689,7 @@ class StateMachine(KeyMap):
     def _equal(self, left: bytes, right: bytes) -> bool:
         """Whether two encoded values are equal, for `CompareAndSet`."""
         codec = self._codec
-        if self._acting_for is not None and max(len(left), len(right)) > guard.COMPARED_MAX:
+        if self._current_token_id is not None and max(len(left), len(right)) > guard.COMPARED_MAX:
             return left == right
         # Only release 0.1.0 sent `CompareAndSet` for values of a custom codec. From `LABEL_LEVEL` on, it always comes
         # from a program that uses the built-in codec.
@@ -689,28 +698,32 @@ class StateMachine(KeyMap):
         return equal(left, right)
 
     def _remove_if(self, op: cmd.Remove) -> cmd.Result:
+        """Apply `Remove`. Returns True if the key was removed, False if a condition was not met, or None if there was
+        nothing to remove. With `op.last`, the key must be the newest one."""
         key = canonical_key(op.key)
-        present = self.items.get(key)
-        if present is None:
-            return False if op.last and self.items else None
-        if present.revision != op.revision:
+        item = self.items.get(key)
+        if item is None:
+            return False if op.last and self.items else None  # False: another key is the newest now
+        if item.revision != op.revision:
             return False
-        if op.last and next(reversed(self.items.values())) is not present:
+        if op.last and next(reversed(self.items.values())) is not item:
             return False  # a newer key has been inserted
         self.remove(key)
         return True
 
     def _take(self, op: cmd.Take) -> cmd.Result:
+        """Apply `Take`: remove a key, or the newest one if `op.key` is None, and return [key, value]. Returns None if
+        there is no such key. Returns False, and keeps the key, if the caller might be unable to decode its value."""
         if not self.items:
             return None
         key = next(reversed(self.items)) if op.key is None else canonical_key(op.key)
-        present = self.items.get(key)
-        if present is None:
+        item = self.items.get(key)
+        if item is None:
             return None
-        if not is_portable(present.value):
+        if not is_portable(item.value):
             return False
         self.remove(key)
-        return [present.key, present.value]
+        return [item.key, item.value]
 
     def _increment(self, op: cmd.Increment) -> cmd.Result:
         key = canonical_key(op.key)
@@ -725,7 +738,7 @@ class StateMachine(KeyMap):
         is_new = key not in self.items
         value = self._increment(op)
         if is_new and isinstance(value, bytes):
-            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)  # no lease
         return value
 
     # -- operations for expiry and fencing --
@@ -735,9 +748,9 @@ class StateMachine(KeyMap):
         leases = self.coordination.leases
         if op.lease is not None:
             leases.check_open(op.lease)
-        before = self.revision
+        revision_before = self.revision
         result = _PERFORM[type(op.operation)](self, op.operation)
-        if self.revision != before:
+        if self.revision != revision_before:
             key = canonical_key(op.operation.key)
             leases.attach(self.items[key], key, op.ttl_ms, op.lease)
         return result
@@ -748,13 +761,13 @@ class StateMachine(KeyMap):
         if self.has_ended(key, op.now_ms):
             self.coordination.expired += 1
             self.remove_all([key], "expire")
-        wall_ms = min(max(op.now_ms + (op.ttl_ms or 0), 1), LATEST)
+        wall_ms = min(max(op.now_ms + (op.ttl_ms or 0), 1), LATEST)  # the new deadline; 0 would mean that it has none
         if isinstance(op, cmd.DatedExpire):
             return self._expire(op, wall_ms)
         if isinstance(op, cmd.DatedIncrement):
             return self._increment_expiring(op, wall_ms)
         if is_stored := self._store_if(op):
-            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)
+            self.coordination.leases.attach(self.items[key], key, op.ttl_ms, None, wall_ms)  # no lease
         return is_stored
 
     def _fenced(self, op: cmd.Fenced) -> cmd.Result:
@@ -768,13 +781,13 @@ class StateMachine(KeyMap):
         if item is None:
             return False
         if self.quotas:
-            self.quotas.before_change(key, item)
+            self.quotas.before_change(key, item)  # a ttl adds to the key's size, so this may evict other keys
             self.show_evictions()
         if op.ttl_ms is None:
             self.coordination.leases.detach(item.position)
         else:
             self.coordination.leases.expire(item, key, op.ttl_ms, wall_ms)
-        self._retimed.append(key)
+        self._keys_with_new_deadline.append(key)
         return True
 
 
@@ -829,7 +842,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.DatedAdd: StateMachine._dated,
     cmd.DatedIncrement: StateMachine._dated,
     cmd.CloseSession: lambda self, op: self._close_session(op.session),
-    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._acting_for),
+    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms, self._current_token_id),
     cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, paced(op.leases))),
     cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
     cmd.Acquire: lambda self, op: self.coordination.acquire(op),

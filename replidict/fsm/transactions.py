@@ -89,11 +89,11 @@ def number(value: object) -> Number:
 def stored_number(data: bytes) -> Number:
     """Decode a number. Raises `TypeError` if these bytes are not a number."""
     try:
-        found = _decode(data)
-        if not isinstance(found, Ext):
-            return found
-        if found.code in (1, 7):  # a large int or a Decimal
-            return read_leaf(found.code, bytes(found.data))  # type: ignore[no-any-return]
+        value = _decode(data)
+        if not isinstance(value, Ext):
+            return value
+        if value.code in (1, 7):  # a large int or a Decimal
+            return read_leaf(value.code, bytes(value.data))  # type: ignore[no-any-return]
     except ValueError:
         pass
     raise TypeError("only int, float and Decimal can be added")
@@ -147,28 +147,28 @@ def summaries(items: Mapping[Hashable, Item], ranges: Collection[KeyRange]) -> l
             buckets[bisect_right(edges, key)].append(item)
     counts, revisions = zip(*map(summary, buckets), strict=True)
 
-    found = []
-    for first, behind in map(KeyRange.bounds, paced(ranges)):
+    results = []
+    for first, end in map(KeyRange.bounds, paced(ranges)):
         start = bisect_right(edges, first)
-        stop = None if behind is None else bisect_right(edges, behind)
-        found.append((sum(counts[start:stop]), max(revisions[start:stop], default=0)))
-    return found
+        stop = None if end is None else bisect_right(edges, end)
+        results.append((sum(counts[start:stop]), max(revisions[start:stop], default=0)))
+    return results
 
 
 def summaries_in(keys: KeyMap, ranges: list[KeyRange]) -> list[tuple[int, int]]:
     """Like `summaries`, but faster if the sorted index can be used."""
     keys.advance_index()
-    found = []
-    looked_up = 0
-    for each in paced(ranges):
-        few = keys.few_in(each)
-        if few is None:
+    results = []
+    keys_looked_up = 0
+    for key_range in paced(ranges):
+        range_keys = keys.few_in(key_range)
+        if range_keys is None:
             return summaries(keys.items, ranges)
-        looked_up += len(few)
-        if looked_up > len(keys.items):  # the ranges overlap so much that one scan is faster
+        keys_looked_up += len(range_keys)
+        if keys_looked_up > len(keys.items):  # the ranges overlap so much that one scan is faster
             return summaries(keys.items, ranges)
-        found.append(summary([keys.items[key] for key in few]))
-    return found
+        results.append(summary([keys.items[key] for key in range_keys]))
+    return results
 
 
 def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
@@ -194,15 +194,15 @@ def _ranges_are_unchanged(keys: KeyMap, op: cmd.TransactUnder) -> bool:
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     """Apply a transaction, and return its revision. If keys have changed since the transaction read them, return these
     keys instead. If an increment fails, return its key. In both cases, nothing is written."""
-    changed = conflicts(op, keys.items, keys.revision)
-    if changed is not None:
-        return changed
-    if op.writes and _PUT.issuperset(map(type, op.writes)):  # most transactions
+    changed_keys = conflicts(op, keys.items, keys.revision)
+    if changed_keys is not None:
+        return changed_keys
+    if op.writes and _ONLY_PUT.issuperset(map(type, op.writes)):  # most transactions
         return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
-    if _DELETE.issuperset(map(type, op.writes)):
-        found = [key for key in canonical_keys([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
-        if found:
-            keys.remove_all(found)
+    if _ONLY_DELETE.issuperset(map(type, op.writes)):
+        deleted_keys = [key for key in canonical_keys([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
+        if deleted_keys:
+            keys.remove_all(deleted_keys)
         return keys.revision
     return _write_mixed(keys, op)
 
@@ -210,33 +210,33 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
 def _write_mixed(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     """Apply writes of any kind for `transact`. All checks are made before the first change."""
     queues = keys.coordination.queues
-    entries = list[EntryWrite]()
-    finished_jobs = set[int]()
+    entry_writes = list[EntryWrite]()
+    finished_positions = set[int]()
     for write in paced(op.writes):
         if type(write) is cmd.FinishJob:
-            job = keys.items.get(canonical_key(write.key))
-            queues.check_has(write.request, None if job is None else job.position)
-            finished_jobs.add(queues.held[write.request])
+            job_item = keys.items.get(canonical_key(write.key))
+            queues.check_has(write.request, None if job_item is None else job_item.position)
+            finished_positions.add(queues.held[write.request])
         elif type(write) is cmd.Enqueue or type(write) is cmd.ImportJob:
-            entries.append(write)
-    if entries:
-        check_entries(keys, entries)
+            entry_writes.append(write)
+    if entry_writes:
+        check_entries(keys, entry_writes)
     steps = planned(op, keys.items)
     if isinstance(steps, bytes):
         return steps  # the key of an increment that has failed
-    if not steps and not any(adds_key(keys, write) for write in entries):
+    if not steps and not any(adds_key(keys, write) for write in entry_writes):
         return keys.revision  # nothing would change
     for step in paced(steps):
         if step.expiring is not None and step.expiring.lease is not None:
             keys.coordination.leases.check_open(step.expiring.lease)
 
     keys.revision += 1
-    for position in finished_jobs:
+    for position in finished_positions:
         queues.forget(position, finished=True)
     pending = _record_steps(keys, steps)
-    if entries:
-        add_entries(keys, entries, pending)
-    removes_nothing = not entries and all(step.value is not None for step in steps)
+    if entry_writes:
+        add_entries(keys, entry_writes, pending)
+    removes_nothing = not entry_writes and all(step.value is not None for step in steps)
     keys.show(pending, in_place=removes_nothing)
     return keys.revision
 
@@ -245,23 +245,23 @@ def _record_steps(keys: KeyMap, steps: list[Step]) -> dict[Hashable, Item | None
     """Record the planned changes in the current revision, and return them for `KeyMap.show`."""
     pending: dict[Hashable, Item | None] = {}
     for key, encoded, value, expiring, keep_expiry in paced(steps):
-        present = pending[key] if key in pending else keys.items.get(key)
-        if present is None:
+        old_item = pending[key] if key in pending else keys.items.get(key)
+        if old_item is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
         if value is not None:
-            item = keys.make_item(present, key, encoded, value, keep_expiry)
+            item = keys.make_item(old_item, key, encoded, value, keep_expiry)
             pending[key] = item
             if expiring is not None:
                 wall_ms = expiring.wall_ms if type(expiring) is cmd.DatedPut else 0
                 keys.coordination.leases.attach(item, key, expiring.ttl_ms, expiring.lease, wall_ms)
-        elif present is not None:
+        elif old_item is not None:
             pending[key] = None
-            keys.note_removal(present)
+            keys.note_removal(old_item)
     return pending
 
 
-_PUT = frozenset({cmd.Put})
-_DELETE = frozenset({cmd.Delete})
+_ONLY_PUT = frozenset({cmd.Put})
+_ONLY_DELETE = frozenset({cmd.Delete})
 
 
 class Step(NamedTuple):
@@ -284,39 +284,40 @@ def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -
     If the transaction depends on the whole dict, a change to a key that it has not read is also a conflict, but that
     key is not listed. So the list may be empty.
     """
-    changed = []
+    changed_keys = []
     for (key, revision_read), canonical in zip(op.checks, canonical_keys([key for key, _ in op.checks]), strict=True):
-        present = items.get(canonical)
-        if (None if present is None else present.revision) != revision_read:
-            changed.append(key)
-    dict_has_changed = op.whole not in (None, revision)
-    return changed if changed or dict_has_changed else None
+        item = items.get(canonical)
+        if (None if item is None else item.revision) != revision_read:
+            changed_keys.append(key)
+    dict_has_changed = op.whole not in (None, revision)  # `whole` is the revision at which it read the whole dict
+    return changed_keys if changed_keys or dict_has_changed else None
 
 
 def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | bytes:
     """Return the changes that the writes make, in order, or the key of an increment that fails."""
     steps: list[Step] = []
-    so_far: dict[Hashable, bytes | None] = {}  # the values after the earlier writes, with None for a removed key
-    for each in paced(op.writes):
-        if isinstance(each, EntryWrite):
-            continue
-        expiring = each if isinstance(each, cmd.Expiring) else None
-        write = each.operation if isinstance(each, cmd.Expiring) else each
+    planned_values: dict[Hashable, bytes | None] = {}  # after the earlier writes; None for a removed key
+    for outer_write in paced(op.writes):
+        if isinstance(outer_write, EntryWrite):
+            continue  # jobs and stream entries are added separately
+        expiring = outer_write if isinstance(outer_write, cmd.Expiring) else None
+        write = outer_write.operation if isinstance(outer_write, cmd.Expiring) else outer_write
         canonical = canonical_key(write.key)
-        stored = items.get(canonical)
-        present = so_far.get(canonical) if canonical in so_far or stored is None else stored.value
+        item = items.get(canonical)
+        stored_value = None if item is None else item.value
+        old_value = planned_values.get(canonical, stored_value)
         value: bytes | None = None
         match write:
             case cmd.Put() | cmd.Rewrite():
                 value = write.value
-            case cmd.Delete() | cmd.FinishJob() if present is None:
-                continue
+            case cmd.Delete() | cmd.FinishJob() if old_value is None:
+                continue  # there is nothing to remove
             case cmd.Increment():
-                total = incremented(write, present)
+                total = incremented(write, old_value)
                 if not isinstance(total, bytes):
                     return write.key
                 value = total
-        so_far[canonical] = value
+        planned_values[canonical] = value
         keep_expiry = isinstance(write, cmd.Increment | cmd.Rewrite)
         steps.append(Step(canonical, write.key, value, expiring, keep_expiry))
     return steps

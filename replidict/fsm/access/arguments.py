@@ -16,7 +16,7 @@ from replidict.fsm.values.equality import Malformed
 RANGES_MAX = 1000
 """How many prefixes or pages a transaction may have read."""
 
-_NUMBERS = range(2**63)
+_DEFAULT_RANGE = range(2**63)
 _POSITIVE = range(1, 2**63)
 _DURATIONS = range(2**62)
 _RANGES = {
@@ -30,11 +30,11 @@ _RANGES = {
     "priority": range(1 - PRIORITY_MAX, PRIORITY_MAX),
     "read_at": range(-1, 2**63),
 }
-_TEXTS = range(1001)
-_LISTS = range(2**20)
+_TEXT_LENGTHS = range(1001)
+_LIST_LENGTHS = range(2**20)
 _LENGTHS = {
     "error": range(ERROR_MAX + 1),
-    "unique": _TEXTS[1:],
+    "unique": _TEXT_LENGTHS[1:],
     "prefix": range(1, 2001),
     "numbers": range(PER_ENTRY_MAX + 1),
     "ranges": range(RANGES_MAX + 1),
@@ -57,14 +57,14 @@ def _is_within_limits(part: cmd.Part, field: str, value: int | str | list[Any]) 
     """Whether this value of one of the operation's fields is allowed."""
     if isinstance(value, int):
         if field == "number" and isinstance(part, cmd.ImportJob):
-            return 0 < value < 10**DIGITS
+            return 0 < value < 10**DIGITS  # the job's number must fit into its key
         if field == "rest_ms" and isinstance(part, cmd.GiveBackJob) and value == UNSEEN:
-            return True
-        return value in _RANGES.get(field, _NUMBERS)
+            return True  # the only negative delay: it marks a job that its worker never saw
+        return value in _RANGES.get(field, _DEFAULT_RANGE)
     if isinstance(value, str):
-        # The node limits the prefix to clear, as it does a key.
-        return len(value) in _LENGTHS.get(field, _TEXTS) or type(part) is cmd.DeletePrefix
-    if len(value) not in _LENGTHS.get(field, _LISTS):
+        # The prefix of a `DeletePrefix` is exempt, because the node has already limited its length, like a key's.
+        return len(value) in _LENGTHS.get(field, _TEXT_LENGTHS) or type(part) is cmd.DeletePrefix
+    if len(value) not in _LENGTHS.get(field, _LIST_LENGTHS):
         return False
     is_list_of_str = bool(value) and type(value[0]) is str
     return not is_list_of_str or all(len(text) in _LENGTHS["prefix"] for text in value)

@@ -96,9 +96,10 @@ def _size_of(result: Any) -> int:
 def as_seen_by(access: Access, keys: KeyMap, ranges: _Ranges) -> _Ranges:
     """Return the ranges that the state machine should check for a token's transaction, in place of `ranges`.
 
-    The token has seen only those keys of a range that it may read, so its counts don't match the whole range. Unless it
-    may read all of them, the visible parts are checked here. The result is then empty if they are unchanged, and is
-    otherwise a range whose check always fails.
+    Each range comes with the number of keys and the highest revision that the transaction saw in it. A token that may
+    read only a part of a range has seen only that part, so the state machine's own check would fail. In that case, the
+    readable parts are checked here. If they are unchanged, no range is returned. Otherwise the result is a range whose
+    check always fails, which causes a conflict.
     """
     if all(access.may_read(key_range.prefix) for key_range, _, _ in ranges):
         return ranges
@@ -109,9 +110,9 @@ def as_seen_by(access: Access, keys: KeyMap, ranges: _Ranges) -> _Ranges:
     summaries = iter(summaries_in(keys, [*chain.from_iterable(visible_parts)]))
     for (_, count_read, revision_read), parts in zip(ranges, visible_parts, strict=True):
         keep_alive()
-        of_parts = [*islice(summaries, len(parts))]
-        count_now = sum(count for count, _ in of_parts)
-        revision_now = max((revision for _, revision in of_parts), default=0)
+        part_summaries = [*islice(summaries, len(parts))]
+        count_now = sum(count for count, _ in part_summaries)
+        revision_now = max((revision for _, revision in part_summaries), default=0)
         if (count_now, revision_now) != (count_read, revision_read):
             return [(KeyRange("", behind=""), 1, 0)]  # expects one key in an empty range
     return []
@@ -148,25 +149,27 @@ class TokenGuard:
         """
         if operation == _NO_CHANGE:
             return None
-        for part in cmd.parts_of(operation):  # first, because the other checks decode keys, which may be too long
+        for part in cmd.parts_of(operation):  # check the rights first: that refuses keys too long to decode
             for touch in part.traits.touches(part):
                 self._access.check(touch)
         for part in cmd.parts_of(operation):
             check_arguments(part)
-            if not self._owns_what_is_named(part):
-                return None
+            if not self._check_ownership(part):
+                return None  # it would only end another program's session or request
             self._check_limits(part)
-        narrowed: cmd.Operation = self._narrowed(operation)
-        return narrowed
+        restricted: cmd.Operation = self._restrict_to_token(operation)
+        return restricted
 
     def _owns(self, lease: int) -> bool:
         return self._coordination.leases.owner(lease) == self.token.id
 
-    def _owns_what_is_named(self, part: Any) -> bool:
-        """Check that the session, lease and request that an operation names belong to this token.
+    def _check_ownership(self, part: Any) -> bool:
+        """Check that the session, lease and request that an operation names belong to this token. Returns whether to
+        perform the operation.
 
-        Returns False if the operation would only end another program's session or request, so that it is skipped. Any
-        other use of what belongs to others raises `LeaseLost` or `AccessDenied`.
+        It is skipped if it would only end another program's session or request. Any other use of what belongs to others
+        raises `LeaseLost` or `AccessDenied`. `traits.uses` lists the kinds of ids that the operation names, and
+        `traits.opens` those that it may create.
         """
         coordination = self._coordination
         traits: Traits = part.traits
@@ -206,12 +209,12 @@ class TokenGuard:
             for prefix in cmd.names_touched(part, "entries"):
                 self._count_series(prefix)
         if isinstance(part, cmd.Transact) and cmd.Increment in map(type, part.writes):
-            self._count_sums(self._bytes_of_sums(part))
+            self._count_sum_bytes(self._bytes_of_sums(part))
         elif isinstance(part, cmd.Increment):
             # A failed increment has a small result, but still decodes the stored value. So count that value.
-            stored = self._keys.items.get(canonical_key(part.key))
-            if stored is not None:
-                self._count_sums(len(stored.value))
+            item = self._keys.items.get(canonical_key(part.key))
+            if item is not None:
+                self._count_sum_bytes(len(item.value))
 
     def _count_lease(self, lease: int) -> None:
         leases = self._coordination.leases
@@ -219,7 +222,7 @@ class TokenGuard:
             raise self._denied(f"has {LEASES_MAX:,} leases, which is the maximum: release some")
 
     def _count_request(self, text: str) -> None:
-        requests = self._requests + self._new_requests
+        requests = self._earlier_requests + self._new_requests
         if requests >= REQUESTS_MAX:
             raise self._denied(f"holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum")
         if requests >= LONG_REQUESTS_MAX and len(text.encode()) > SHORT_REQUEST_BYTES:
@@ -228,11 +231,11 @@ class TokenGuard:
 
     def _count_series(self, prefix: str) -> None:
         if prefix not in self._coordination.queues.series and prefix not in self._new_series:
-            if self._series + len(self._new_series) >= SERIES_MAX:
+            if self._earlier_series + len(self._new_series) >= SERIES_MAX:
                 raise self._denied(f"has {SERIES_MAX:,} queues and streams, which is the maximum: destroy some")
             self._new_series.add(prefix)
 
-    def _count_sums(self, size: int) -> None:
+    def _count_sum_bytes(self, size: int) -> None:
         if size > COMPARED_MAX:
             keep_alive()
             self._sum_bytes += size
@@ -242,21 +245,21 @@ class TokenGuard:
     def _bytes_of_sums(self, transaction: cmd.Transact) -> int:
         """Return an upper bound for the total size of the sums that a transaction's increments compute. A sum is as
         large as the largest number that its key has had, however small the increment is."""
-        largest: dict[Hashable, int] = {}  # the size of each key's largest value so far
+        largest_size: dict[Hashable, int] = {}  # the size of each key's largest value so far
         total = 0
         for write in paced(transaction.writes):
             for key in map(canonical_key, write.named_keys()):
-                if key not in largest:
-                    stored = self._keys.items.get(key)
-                    largest[key] = 0 if stored is None else len(stored.value)
+                if key not in largest_size:
+                    item = self._keys.items.get(key)
+                    largest_size[key] = 0 if item is None else len(item.value)
                 values = (write.by, write.default) if isinstance(write, cmd.Increment) else write.stored_values()
-                largest[key] = max([largest[key], *map(len, values)])
+                largest_size[key] = max([largest_size[key], *map(len, values)])
                 if isinstance(write, cmd.Increment):
-                    total += largest[key]
+                    total += largest_size[key]
         return total
 
     @cached_property
-    def _requests(self) -> int:
+    def _earlier_requests(self) -> int:
         """How many requests the token had before this batch. If all programs together are far below the limits, this is
         their total instead, which is quicker to get."""
         locks = self._coordination.locks
@@ -268,17 +271,17 @@ class TokenGuard:
         return sum(len(locks.requests_of(lease)) + len(queues.requests_of(lease)) for lease in paced(leases))
 
     @cached_property
-    def _series(self) -> int:
+    def _earlier_series(self) -> int:
         """How many queues and streams existed under the token's writable prefixes before this batch."""
         return sum(prefix.startswith(self._access.write) for prefix in paced(self._coordination.queues.series))
 
-    def _narrowed(self, operation: Any) -> Any:
+    def _restrict_to_token(self, operation: Any) -> Any:
         """Remove the leases of others from an operation, and the keys that the token may not read from its ranges."""
         if "leases" in operation.traits.uses:
             own_leases = filter(self._owns, paced(operation.leases))
             return replace(operation, leases=[*dict.fromkeys(own_leases)])
         if isinstance(operation, cmd.Fenced):
-            return replace(operation, operation=self._narrowed(operation.operation))
+            return replace(operation, operation=self._restrict_to_token(operation.operation))
         if isinstance(operation, cmd.TransactUnder) and operation.read_at != self._keys.revision:
             return replace(operation, ranges=as_seen_by(self._access, self._keys, operation.ranges))
         return operation

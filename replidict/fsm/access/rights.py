@@ -47,9 +47,9 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
         kind, name, writes = touch
         prefixes = self.write if writes else self.read + self.write
         if kind == "cluster":
-            return False
+            return False  # no token may manage the cluster
         if kind == "lock" and isinstance(name, str) and name.startswith(TRANSACT_LOCK):
-            name = _key_of_lock(name)
+            name = _key_of_lock(name)  # the lock that `transact` takes for a key needs the right to that key
             if name is not None and len(name) == LOCK_KEY_MAX:  # the key may have been cut, so cut the prefixes too
                 prefixes = tuple(prefix[:LOCK_KEY_MAX] for prefix in prefixes)
         return name.startswith(prefixes) if isinstance(name, str) else "" in prefixes
@@ -106,11 +106,11 @@ class Access(msgspec.Struct, frozen=True, array_like=True):
 
 def outermost(prefixes: Iterable[str]) -> tuple[str, ...]:
     """Sort prefixes, and drop those that begin with another one."""
-    kept: list[str] = []
+    result: list[str] = []
     for prefix in sorted(prefixes):
-        if not kept or not prefix.startswith(kept[-1]):
-            kept.append(prefix)
-    return tuple(kept)
+        if not result or not prefix.startswith(result[-1]):
+            result.append(prefix)
+    return tuple(result)
 
 
 def _described(touch: Touch) -> str:
@@ -134,22 +134,22 @@ SECRET_MIN = 16
 PREFIX_MAX = 20
 """For `redacted`: the longest prefix that is shown, in characters."""
 
-_NAMED = re.compile(r"""(token |with |stream )?(?<!\w)b?(['"])((?:\\.|(?!\2)[^\\])*)\2""")
+_QUOTED_TEXT = re.compile(r"""(token |with |stream )?(?<!\w)b?(['"])((?:\\.|(?!\2)[^\\])*)\2""")
 
 
 def redacted(message: str) -> str:
     """Cut each quoted key in a message after its first slash, if the rest is long enough to be a secret such as a
     session id. The names of tokens, prefixes and queues are kept."""
 
-    def cut(found: re.Match[str]) -> str:
-        is_no_key, quote, key = found.groups()
+    def cut(match: re.Match[str]) -> str:
+        word_before, quote, key = match.groups()  # after "token", "with" or "stream", the quoted text is not a key
         shown = key[: key.find("/", 1, PREFIX_MAX) + 1]
         may_be_secret = len(key) - len(shown) >= SECRET_MIN
-        if is_no_key or not may_be_secret:
-            return found[0]
+        if word_before or not may_be_secret:
+            return match[0]
         return f"{quote}{shown}...{quote}"
 
-    return _NAMED.sub(cut, message)
+    return _QUOTED_TEXT.sub(cut, message)
 
 
 def lock_of(key: Hashable) -> str:
@@ -181,6 +181,9 @@ def _key_of_lock(name: str) -> str | None:
     quoted = _QUOTED.fullmatch(name)
     if quoted is None:
         return None
-    return _ESCAPE.sub(
-        lambda found: _ESCAPED.get(found[1]) or chr(min(int(found[1][1:], 16), sys.maxunicode)), quoted[2]
-    )
+    return _ESCAPE.sub(_unescape, quoted[2])
+
+
+def _unescape(match: re.Match[str]) -> str:
+    escape = match[1]  # such as "n" or "u20ac"
+    return _ESCAPED.get(escape) or chr(min(int(escape[1:], 16), sys.maxunicode))

@@ -124,10 +124,10 @@ class TokenTable:
 
     def row(self, kind: str, name: str) -> bytes | None:
         """Return a row, or None if there is no such token or session."""
-        found = self.by_id.get(name) if kind == TOKEN_ROW else self.owners.get(int(name))
-        if isinstance(found, TokenRecord) and not found.generation:
-            return msgspec.msgpack.encode(msgspec.structs.astuple(found)[:-1])
-        return None if found is None else msgspec.msgpack.encode(found)
+        content = self.by_id.get(name) if kind == TOKEN_ROW else self.owners.get(int(name))
+        if isinstance(content, TokenRecord) and not content.generation:
+            return msgspec.msgpack.encode(msgspec.structs.astuple(content)[:-1])  # without `generation`
+        return None if content is None else msgspec.msgpack.encode(content)
 
     def load(self, tokens: Iterable[tuple[str, bytes]], sessions: Iterable[tuple[int, bytes]]) -> None:
         """Load the tokens and their sessions from their rows. The caller sets the sizes of the results."""

@@ -57,51 +57,54 @@ class Evictor:
     def _count_all(self, accounts: Collection[Account]) -> None:
         """Switch to these empty accounts, and count all keys towards them."""
         keys = self._keys
-        self._use(QuotaTable(accounts, keys.coordination, keys.level), None, keys.items)
+        self._switch_table(QuotaTable(accounts, keys.coordination, keys.level), None, keys.items)
 
-    def _replace(self, prefix: str, account: Account | None) -> None:
+    def _replace_account(self, prefix: str, account: Account | None) -> None:
         """Give a prefix a new, empty account, or remove its account."""
         keys = self._keys
-        old = keys.quotas or QuotaTable((), keys.coordination, keys.level)
-        table = old.replacing(prefix, account)
-        moved: Collection[Hashable] = keys.keys_under(prefix) if prefix and table.accounts else keys.items
-        if old.enclosing(prefix) and len(moved) > len(keys.items) // 8:  # moving a key takes longer than counting it
+        old_table = keys.quotas or QuotaTable((), keys.coordination, keys.level)
+        table = old_table.replacing(prefix, account)
+        moved_keys: Collection[Hashable] = keys.keys_under(prefix) if prefix and table.accounts else keys.items
+        # Moving a key out of an enclosing quota is slower than counting it, so recount everything if many would move.
+        if old_table.enclosing(prefix) and len(moved_keys) > len(keys.items) // 8:
             self._count_all([Account(each.prefix, each.row) for each in table.accounts.values()])
         else:
-            self._use(table, keys.quotas, moved)
+            self._switch_table(table, keys.quotas, moved_keys)
 
-    def _use(self, table: QuotaTable, old: QuotaTable | None, moved: Collection[Hashable]) -> None:
-        """Switch to a table. Only the `moved` keys may have had other accounts in the `old` one."""
+    def _switch_table(self, table: QuotaTable, old_table: QuotaTable | None, moved_keys: Collection[Hashable]) -> None:
+        """Switch to a table. Only the `moved_keys` keys may have had other accounts in the `old_table` one."""
         keys = self._keys
         if not table.accounts:
             keys.quotas = None
             keys.coordination.queues.on_resize = None
             return
-        table.take_over(old, moved, keys.items)
+        table.take_over(old_table, moved_keys, keys.items)
         keys.quotas = table
         keys.coordination.queues.on_resize = lambda job, added: table.resize_job(job, added, keys.items)
 
     def set_quota(self, op: cmd.SetQuota) -> bool:
-        """Apply `SetQuota`."""
+        """Apply `SetQuota`: add, change or remove a quota, and then evict keys if it is exceeded. Returns whether the
+        prefix had a quota."""
         keys = self._keys
-        old = keys.quotas.accounts.get(op.prefix) if keys.quotas else None
+        old_account = keys.quotas.accounts.get(op.prefix) if keys.quotas else None
         if op.max_bytes is None:
-            if old is None:
+            if old_account is None:
                 return False
             keys.coordination.draining.discard(op.prefix)
-            self._replace(op.prefix, None)
-        elif old is not None and old.row.evict == op.evict:
-            old.row.max_bytes = op.max_bytes
+            self._replace_account(op.prefix, None)
+        elif old_account is not None and old_account.row.evict == op.evict:
+            old_account.row.max_bytes = op.max_bytes
         else:
-            new = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, old.row.evicted if old else 0))
+            evicted_count = old_account.row.evicted if old_account else 0
+            new_account = Account(op.prefix, QuotaRow(op.max_bytes, op.evict, evicted_count))
             keys.coordination.draining.discard(op.prefix)
-            self._replace(op.prefix, new)
+            self._replace_account(op.prefix, new_account)
         if keys.quotas and (account := keys.quotas.account_of(op.prefix)):  # after a removal, the enclosing quota
             self._shrink(keys.quotas, account)
         if op.max_bytes is None:
             # This comes last, so that a replay that stops just before the eviction still has the quota.
             keys.set_row(QUOTA_ROW + op.prefix, None)
-        return old is not None
+        return old_account is not None
 
     def drain(self, table: QuotaTable) -> None:
         """For a `Tick`: evict more keys from the quotas that are still exceeded, as far as one log entry may."""
@@ -113,7 +116,7 @@ class Evictor:
     def _shrink(self, table: QuotaTable, account: Account) -> None:
         """Evict keys until a quota is met, as far as the budget allows. If that is not enough, mark it as draining."""
         excess = min(account.used_bytes - account.row.max_bytes, account.evictable_bytes)
-        victims, freed = self._choose(table, account, excess, (), 0)
+        victims, freed = self._choose_victims(table, account, excess, spared=(), written=0)
         self.evict([(account, victims, freed, freed < excess)], self._keys.revision)
         self._keys.show_evictions()
 
@@ -121,46 +124,52 @@ class Evictor:
         """Return what to evict for an operation with this growth, or raise `OverQuota`. `access` has the rights of the
         token that has sent the operation, if any."""
         if len(growth) == 1:
-            account = table.account_of(*growth)
+            account = table.account_of(*growth)  # of the only key
             eviction = self._make_room(table, account, growth, access) if account else None
             return [eviction] if eviction else []
         evictions = []
         for account, keys in table.split(growth).items():
             if account:
-                own = growth if keys is growth else {key: growth[key] for key in paced(keys)}
-                if eviction := self._make_room(table, account, own, access):
+                account_growth = growth if keys is growth else {key: growth[key] for key in paced(keys)}
+                if eviction := self._make_room(table, account, account_growth, access):
                     evictions.append(eviction)
         return evictions
 
-    def _make_room(self, table: QuotaTable, account: Account, own: KeyGrowth, access: Access | None) -> Eviction | None:
-        """Return what to evict from one quota for an operation, or None if nothing. `own` is the growth of the
-        operation's keys in this quota. Raises `OverQuota` if they don't fit, unless they only get ttls."""
+    def _make_room(
+        self, table: QuotaTable, account: Account, growth: KeyGrowth, access: Access | None
+    ) -> Eviction | None:
+        """Plan the eviction that lets an operation fit into one quota, or return None if none is needed. `growth` is
+        for the operation's keys in this quota.
+
+        If one log entry can't evict enough, the plan marks the quota as *draining*, and later `Tick` entries evict the
+        rest. Raises `OverQuota` if no room can be made, unless the keys only get ttls.
+        """
         row = account.row
-        added, for_ttls = total_of(own)
-        excess = account.used_bytes + added - row.max_bytes
-        if added <= 0 or excess <= 0:
+        added_bytes, ttl_bytes = total_of(growth)
+        excess = account.used_bytes + added_bytes - row.max_bytes
+        if added_bytes <= 0 or excess <= 0:
             return None
         may_evict = row.evict and (access is None or account.prefix.startswith(access.write))
         if may_evict and excess <= account.evictable_bytes:
             # While `Tick` entries work off a backlog, a write only makes room for itself.
-            needed = min(added, excess) if row.is_draining else excess
-            victims, freed = self._choose(table, account, needed, own, len(own))
+            needed = min(added_bytes, excess) if row.is_draining else excess
+            victims, freed = self._choose_victims(table, account, needed, growth, len(growth))
             if freed >= excess:
-                return account, victims, freed, False
+                return account, victims, freed, False  # not draining
             # `Tick` entries must evict the rest. Check that they can, without touching the operation's own keys.
-            _, own_evictable_bytes, _ = table.measure(own, self._keys.items)
+            _, own_evictable_bytes, _ = table.measure(growth, self._keys.items)
             if excess <= account.evictable_bytes - own_evictable_bytes:
-                return account, victims, freed, True
-        if added > for_ttls:
-            raise OverQuota(_why_refused(account, added, access, may_evict))
+                return account, victims, freed, True  # draining
+        if added_bytes > ttl_bytes:
+            raise OverQuota(_why_refused(account, added_bytes, access, may_evict))
         return None
 
-    def _choose(
+    def _choose_victims(
         self, table: QuotaTable, account: Account, needed: int, spared: Container[Hashable], written: int
     ) -> tuple[dict[Hashable, Item], int]:
         """Return the oldest keys that free `needed` bytes, as far as the budget allows, and their size. The `spared`
         keys are skipped. The budget grows by `written`, the number of keys that the operation writes."""
-        if self._budget_index != self._keys.applied_index:
+        if self._budget_index != self._keys.applied_index:  # each log entry gets a new budget
             self._budget_index = self._keys.applied_index
             self._budget = PER_ENTRY_MAX
         budget = self._budget + written
@@ -178,12 +187,13 @@ class Evictor:
         self._budget = budget
         return victims, freed
 
-    def evict(self, evictions: list[Eviction], began_at: int) -> None:
-        """Remove and count victims. If the revision is still `began_at`, they get a revision of their own."""
+    def evict(self, evictions: list[Eviction], revision_before: int) -> None:
+        """Remove the victims from the map and from their accounts, and store the quotas' rows. The evictions belong to
+        the current operation's revision. If the revision is still `revision_before`, it is increased for them."""
         keys = self._keys
         for account, victims, size, is_draining in evictions:
             if victims:
-                if keys.revision == began_at:
+                if keys.revision == revision_before:
                     keys.revision += 1
                 account.used_bytes -= size
                 account.evictable_bytes -= size
@@ -193,7 +203,7 @@ class Evictor:
             row.evicted += len(victims)
             if row.is_draining != is_draining:
                 row.is_draining = is_draining
-                keys.coordination.draining ^= {account.prefix}
+                keys.coordination.draining ^= {account.prefix}  # add or remove the prefix
             keys.set_row(QUOTA_ROW + account.prefix, cmd.encode(row))
 
 

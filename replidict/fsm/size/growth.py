@@ -30,7 +30,8 @@ KeyGrowth: TypeAlias = dict[Hashable, tuple[int, int]]
 
 
 def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
-    """Return what an operation would do to the size if its conditions were met."""
+    """Return how many bytes an operation would add for each of its keys, if its conditions were met. `Put` and `Update`
+    have fast paths."""
     if type(op) is cmd.Put:
         key = canonical_key(op.key)
         return {key: _growth_of_put(keys, key, op.key, op.value)}
@@ -38,9 +39,9 @@ def growth_of(keys: KeyMap, op: cmd.Operation) -> KeyGrowth:
         return {}
     if type(op) is cmd.Update:
         pairs = zip(paced(canonical_keys(op.named_keys())), op.items, strict=True)
-        found = {key: _growth_of_put(keys, key, encoded, value) for key, (encoded, value) in pairs}
-        if len(found) == len(op.items):  # otherwise it stores a key twice
-            return found
+        by_key = {key: _growth_of_put(keys, key, encoded, value) for key, (encoded, value) in pairs}
+        if len(by_key) == len(op.items):  # otherwise it stores a key twice
+            return by_key
     growth = Growth(keys)
     growth.plan(op)
     return growth.by_key()
@@ -93,16 +94,16 @@ class Growth:
         self._queues = keys.coordination.queues
         self._planned: dict[Hashable, _Cost | None] = {}  # None for a removed key
         self._series: dict[str, Series] = {}
-        self._names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
+        self._unique_names: set[tuple[str, str]] = set()  # the prefixes and unique names of the new jobs
 
     def by_key(self) -> KeyGrowth:
         """Return the growth of each key."""
-        found = {}
+        growth = {}
         for key, after in paced(self._planned.items()):
-            before = self._stored(key)
+            before = self._stored_cost(key)
             gets_ttl = before and after and after.expires and not before.expires
-            found[key] = self._weigh(after) - self._weigh(before), self._keys.weights.expiry if gets_ttl else 0
-        return found
+            growth[key] = self._weigh(after) - self._weigh(before), self._keys.weights.expiry if gets_ttl else 0
+        return growth
 
     def plan(self, op: cmd.Operation, expires: bool = False) -> None:
         """Record the changes of an operation. `expires` says whether it gives its key a ttl or a lease."""
@@ -110,7 +111,7 @@ class Growth:
             expires = op.ttl_ms is not None
             key = canonical_key(op.key)
             if self._keys.has_ended(key, op.now_ms):
-                self._planned[key] = None
+                self._planned[key] = None  # it is past its wall-clock deadline, so it expires first
         match op:
             case cmd.Fenced():
                 self.plan(op.operation)
@@ -120,21 +121,21 @@ class Growth:
                 self._store(canonical_key(op.key), op.key, op.value, expires)
             case cmd.Update(items):
                 for key, (encoded, value) in zip(paced(canonical_keys(op.named_keys())), items, strict=True):
-                    self._store(key, encoded, value, False)
+                    self._store(key, encoded, value, expires=False)
             case cmd.Increment():
                 key = canonical_key(op.key)
-                item = self._keys.items[key] if self._present(key) else None
+                item = self._keys.items[key] if self._planned_cost(key) else None
                 total = incremented(op, None if item is None else item.value)
-                if isinstance(total, bytes):
+                if isinstance(total, bytes):  # otherwise the increment fails
                     is_new_with_ttl = item is None and op.needs_time()
-                    self._store(key, op.key, total, True if is_new_with_ttl else None)
+                    self._store(key, op.key, total, expires=True if is_new_with_ttl else None)
             case cmd.Expire():
                 if op.ttl_ms is not None:
                     key = canonical_key(op.key)
-                    if cost := self._present(key):
+                    if cost := self._planned_cost(key):
                         self._planned[key] = cost._replace(expires=True)
             case cmd.Append() | cmd.PutJob():
-                self._add_entry(op, None)
+                self._add_entry(op, most_removed=None)
             case cmd.Transact():
                 self._transact(op)
             case _:
@@ -148,7 +149,7 @@ class Growth:
             if value is None:
                 self._planned[key] = None
             elif keep_expiry:
-                self._store(key, encoded, value, None)
+                self._store(key, encoded, value, expires=None)
             else:
                 self._store(key, encoded, value, expiring is not None and _expires(expiring))
         self._add_entries(write for write in paced(op.writes) if isinstance(write, EntryWrite))
@@ -158,15 +159,16 @@ class Growth:
         removals_left = PER_ENTRY_MAX  # as in `queue_operations.add_entries`
         for write in writes:
             if isinstance(write, cmd.Enqueue):
-                removed = self._add_entry(write.operation, removals_left + 1)
-                removals_left -= max(removed - 1, 0)
+                removed_count = self._add_entry(write.operation, removals_left + 1)
+                removals_left -= max(removed_count - 1, 0)
                 continue
+            # An `ImportJob` turns a key that the transaction stores into a job, unless it is one already.
             key = key_of(write.prefix, write.number)
             item = self._keys.items.get(key)
             cost = self._planned.get(key)
             if cost and (item is None or item.position not in self._queues.jobs):
-                job = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
-                self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job)
+                job_bytes = JOB_BYTES + text_bytes(write.unique) + text_bytes(write.error)
+                self._planned[key] = cost._replace(key=self._weigh_key(key, encode_key(key)) + job_bytes)
 
     def _add_entry(self, op: cmd.Append | cmd.PutJob, most_removed: int | None) -> int:
         """Record a new job or stream entry. Returns how many old entries `keep` removes."""
@@ -174,37 +176,37 @@ class Growth:
         self._queues.check_kind(op.prefix, is_job)
         unique = op.unique if isinstance(op, cmd.PutUniqueJob) else None
         if unique is not None:
-            named = self._queues.named(op.prefix, unique)
-            is_queued = named is not None and self._present(key_of(op.prefix, named))
-            if is_queued or (op.prefix, unique) in self._names:
+            existing_number = self._queues.named(op.prefix, unique)
+            is_queued = existing_number is not None and self._planned_cost(key_of(op.prefix, existing_number))
+            if is_queued or (op.prefix, unique) in self._unique_names:
                 return 0  # a job with this name exists, so none is added
-            self._names.add((op.prefix, unique))
+            self._unique_names.add((op.prefix, unique))
         series = self._series.get(op.prefix) or self._queues.series.get(op.prefix) or Series.of([], is_job)
         number, key = next_entry(self._keys, op.prefix, series, self._planned)
-        fixed = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
-        self._planned[key] = _Cost(fixed, len(op.value), False)
+        key_bytes = self._weigh_key(key, encode_key(key)) + JOB_BYTES * is_job + text_bytes(unique)
+        self._planned[key] = _Cost(key_bytes, len(op.value), expires=False)
         keep = op.keep if isinstance(op, cmd.Append) else None
-        self._series[op.prefix], surplus = series.with_last(number, keep, most_removed or number)
-        self._planned.update((key_of(op.prefix, each), None) for each in paced(surplus))
-        return len(surplus)
+        self._series[op.prefix], old_numbers = series.with_last(number, keep, most_removed or number)
+        self._planned.update((key_of(op.prefix, each), None) for each in paced(old_numbers))
+        return len(old_numbers)
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, expires: bool | None) -> None:
         """Record a new value. If `expires` is None, the key keeps its ttl or lease."""
-        present = self._present(key)
-        if present is None:
-            present = _Cost(_weigh_new_key(self._keys, key, encoded), 0, False)
-        self._planned[key] = _Cost(present.key, len(value), present.expires if expires is None else expires)
+        cost = self._planned_cost(key)
+        if cost is None:
+            cost = _Cost(_weigh_new_key(self._keys, key, encoded), 0, False)  # no value or ttl so far
+        self._planned[key] = _Cost(cost.key, len(value), cost.expires if expires is None else expires)
 
-    def _present(self, key: Hashable) -> _Cost | None:
-        return self._planned[key] if key in self._planned else self._stored(key)
+    def _planned_cost(self, key: Hashable) -> _Cost | None:
+        return self._planned[key] if key in self._planned else self._stored_cost(key)
 
-    def _stored(self, key: Hashable) -> _Cost | None:
+    def _stored_cost(self, key: Hashable) -> _Cost | None:
         item = self._keys.items.get(key)
         if item is None:
             return None
         job = self._queues.jobs.get(item.position)
-        fixed = self._keys.weights.key(item.stored_key) + (0 if job is None else JOB_BYTES + job.text_bytes)
-        return _Cost(fixed, len(item.value), item.position in self._keys.coordination.leases.expiring)
+        key_bytes = self._keys.weights.key(item.stored_key) + (0 if job is None else JOB_BYTES + job.text_bytes)
+        return _Cost(key_bytes, len(item.value), item.position in self._keys.coordination.leases.expiring)
 
     def _weigh_key(self, key: Hashable, encoded: bytes) -> int:
         return self._keys.weights.key(compact_key(key, encoded))

@@ -54,8 +54,12 @@ class SizeLimit(msgspec.Struct, frozen=True, array_like=True):
     def admit(
         self, keys: KeyMap, op: cmd.Operation, growth: KeyGrowth, freed: int, may_write: Callable[[cmd.Operation], bool]
     ) -> cmd.Operation:
-        """Return the operation to perform, or raise `DictFull`. `freed` is the size of the keys that it would evict.
-        `may_write` says whether an operation's conditions are met."""
+        """Return the operation to perform, or raise `DictFull` if it would grow the dict beyond the limit.
+
+        Ttls and the errors of jobs may use a margin above the limit. Beyond that, a job's error is shortened instead of
+        refused. `freed` is the size of the keys that the operation would evict. `may_write` says whether its conditions
+        are met: if not, it writes nothing, and need not be refused.
+        """
         size = size_of(keys)
         error: str | None = cast(Any, op).error if op.traits.stores_error else None
         if error and size + text_bytes(error) > self.with_margin:

@@ -114,7 +114,8 @@ class QuotaTable:
             self._assign(prefix, self.accounts[prefix])
 
     def replacing(self, prefix: str, account: Account | None) -> QuotaTable:
-        """Return a table in which a prefix has this account, or none. The caller must then call `take_over`."""
+        """Return a copy of this table in which a prefix has this account, or none. No keys are counted yet: the caller
+        must move them to their new accounts with `take_over`."""
         table = copy(self)
         table.accounts = self.accounts.copy()
         table._edges = self._edges.copy()
@@ -137,18 +138,19 @@ class QuotaTable:
         return self.account_of(prefix[:-1]) if prefix else None
 
     def _assign(self, prefix: str, owner: Account | None) -> None:
-        """Give the keys with a prefix to an owner, except those whose quota has a longer prefix."""
-        first = self._cut(prefix)
+        """Give the keys with a prefix to an owner, except those whose quota has a longer prefix. This splits the key
+        ranges at both ends of the prefix, sets the owners in between, and merges ranges that need no edge any more."""
+        start = self._split_range_at(prefix)
         end = prefix_end(prefix)
-        behind = len(self._owners) if end is None else self._cut(end)
-        for at in paced(range(first, behind)):
-            former = self._owners[at]
-            if former is None or len(former.prefix) <= len(prefix):
-                self._owners[at] = owner
-        self._join(behind)
-        self._join(first)
+        stop = len(self._owners) if end is None else self._split_range_at(end)
+        for index in paced(range(start, stop)):
+            old_owner = self._owners[index]
+            if old_owner is None or len(old_owner.prefix) <= len(prefix):
+                self._owners[index] = owner
+        self._merge_with_previous(stop)
+        self._merge_with_previous(start)
 
-    def _cut(self, edge: str) -> int:
+    def _split_range_at(self, edge: str) -> int:
         """Let a range begin at this edge, and return the range's number."""
         at = bisect_right(self._edges, edge)
         if at and self._edges[at - 1] == edge:
@@ -157,7 +159,7 @@ class QuotaTable:
         self._owners.insert(at, self._owners[at])
         return at + 1
 
-    def _join(self, at: int) -> None:
+    def _merge_with_previous(self, at: int) -> None:
         """Join a range to the one before it, if they have the same owner."""
         if at < len(self._owners) and self._owners[at] is self._owners[at - 1]:
             del self._owners[at]
@@ -171,7 +173,7 @@ class QuotaTable:
         """Group keys by their accounts."""
         if len(keys) == 1:
             return {self.account_of(*keys): keys}
-        if {*map(type, paced(keys))} == {str}:
+        if {*map(type, paced(keys))} == {str}:  # if the lowest and the highest key are in one range, all are
             texts = cast("Collection[str]", keys)
             first_range = bisect_right(self._edges, min(paced(texts)))
             last_range = bisect_right(self._edges, max(paced(texts)))
@@ -191,8 +193,8 @@ class QuotaTable:
         """For keys of one account, return the items that may be evicted, their size, and the size of the others,
         without jobs. Keys that don't exist are skipped."""
         evictable = []
-        size = 0
-        protected = 0
+        evictable_bytes = 0
+        protected_bytes = 0
         weigh_key = self._weigh_key
         expiring = self._expiring
         jobs = self._jobs
@@ -200,48 +202,54 @@ class QuotaTable:
             if type(key) is not str or (item := items.get(key)) is None:
                 continue
             weight = weigh_key(item.stored_key) + len(item.value)  # as in `weigh`, without the time for a call
-            record = expiring.get(item.position) if expiring else None
-            if record is not None:
+            expiry = expiring.get(item.position) if expiring else None
+            if expiry is not None:
                 weight += self._expiry_bytes
-            if (jobs and item.position in jobs) or (record and record.lease_id != NO_LEASE):
-                is_protected = True
-            elif record and record.wall_ms:
-                is_protected = False  # an adapter has stored it, so its name says nothing
-            else:
+            if (jobs and item.position in jobs) or (expiry and expiry.lease_id != NO_LEASE):
+                is_protected = True  # a job, or a key with a lease
+            elif expiry and expiry.wall_ms:
+                is_protected = False  # an adapter for another library has stored it, so its name says nothing
+            else:  # schedules and the entries of streams are recognized by their names
                 is_protected = SCHEDULES in key or (key[-DIGITS:].isdigit() and self._is_named_like_entry(key))
             if is_protected:
-                protected += weight
+                protected_bytes += weight
             else:
-                size += weight
+                evictable_bytes += weight
                 evictable.append(item)
-        return evictable, size, protected
+        return evictable, evictable_bytes, protected_bytes
 
     def _is_named_like_entry(self, key: str) -> bool:
         return is_numbered(key) and not (self._evicts_ids and _ends_in_id(key))
 
-    def take_over(self, old: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
-        """Move each of these keys from its account in the `old` table, if any, to its account in this one."""
-        for after, own in self.split(keys).items():
-            by_old_account = old.split(own).items() if old else [(None, own)]
-            for before, moved in by_old_account:
-                if before is not after:
-                    self._move(moved, before, after, items)
+    def take_over(
+        self, old_table: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]
+    ) -> None:
+        """Move each of these keys from its account in the `old_table` table, if any, to its account in this one."""
+        for new_account, account_keys in self.split(keys).items():
+            by_old_account = old_table.split(account_keys).items() if old_table else [(None, account_keys)]
+            for old_account, moved_keys in by_old_account:
+                if old_account is not new_account:
+                    self._move(moved_keys, old_account, new_account, items)
 
     def _move(
-        self, keys: Collection[Hashable], before: Account | None, after: Account | None, items: Mapping[Hashable, Item]
+        self,
+        keys: Collection[Hashable],
+        old_account: Account | None,
+        new_account: Account | None,
+        items: Mapping[Hashable, Item],
     ) -> None:
         """Move keys, with their jobs, from one account to another."""
         job_bytes = 0
         if self._jobs:
             jobs = (self._jobs.get(items[key].position) for key in paced(keys))
             job_bytes = sum(JOB_BYTES + job.text_bytes for job in jobs if job)
-        if before is not None and self.accounts.get(before.prefix) is before:  # that account is still in use
+        if old_account is not None and self.accounts.get(old_account.prefix) is old_account:  # it is still in use
             for key in paced(keys):
-                self._subtract(before, items[key])
-            before.used_bytes -= job_bytes
-        if after is not None:
-            self._add(after, keys, items)
-            after.used_bytes += job_bytes
+                self._subtract(old_account, items[key])
+            old_account.used_bytes -= job_bytes
+        if new_account is not None:
+            self._add(new_account, keys, items)
+            new_account.used_bytes += job_bytes
 
     def before_change(self, key: Hashable, present: Item | None) -> None:
         """Subtract a key whose value, ttl or lease is about to change. `settle` adds it again."""
@@ -281,11 +289,11 @@ class QuotaTable:
                 account.evictable_bytes -= self.weigh(items[key])
 
     def _add(self, account: Account, keys: Collection[Hashable], items: Mapping[Hashable, Item]) -> None:
-        evictable, size, protected = self.measure(keys, items)
-        account.used_bytes += size + protected
+        evictable, evictable_bytes, protected_bytes = self.measure(keys, items)
+        account.used_bytes += evictable_bytes + protected_bytes
         if evictable and account.row.evict:
             account.evictable.add_all(evictable)
-            account.evictable_bytes += size
+            account.evictable_bytes += evictable_bytes
 
     def _subtract(self, account: Account, item: Item) -> None:
         size = self.weigh(item)

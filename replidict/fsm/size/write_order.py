@@ -36,61 +36,62 @@ class WriteOrder:
             self._add(items[0])
             return
         for part in _in_order(items):
-            last = self._runs[-1]
-            if last and _rank(part[0]) < _rank(last[-1]):  # these items don't all belong at the end
+            last_run = self._runs[-1]
+            if last_run and _rank(part[0]) < _rank(last_run[-1]):  # these items don't all belong at the end
                 for item in part:
                     self._add(item)
-            elif len(last) + len(part) <= RUN:
-                last += part
+            elif len(last_run) + len(part) <= RUN:
+                last_run += part
             else:
                 self._runs.append(part)
                 self._bounds.append(_rank(part[0]))
 
     def _add(self, item: Item) -> None:
+        """Insert one item into its run, which is usually the last one, and split that run if it has grown too long."""
         rank = _rank(item)
-        at = len(self._bounds)
-        run = self._runs[at]
+        run_index = len(self._bounds)
+        run = self._runs[run_index]
         if run and _rank(run[-1]) < rank:
             run.append(item)
         else:
-            at = bisect_right(self._bounds, rank)
-            run = self._runs[at]
+            run_index = bisect_right(self._bounds, rank)
+            run = self._runs[run_index]
             insort(run, item, key=_rank)
         if len(run) > RUN:
-            self._runs[at : at + 1] = run[: RUN // 2], run[RUN // 2 :]
-            self._bounds.insert(at, _rank(run[RUN // 2]))
+            self._runs[run_index : run_index + 1] = run[: RUN // 2], run[RUN // 2 :]
+            self._bounds.insert(run_index, _rank(run[RUN // 2]))
 
     def discard(self, item: Item) -> bool:
         """Remove an item. Returns whether it was in the set."""
-        at = 0
+        run_index = 0
         index = 0
         run = self._runs[0]
         if not run or run[0] is not item:  # the oldest item needs no search
             rank = _rank(item)
-            at = bisect_right(self._bounds, rank)
-            run = self._runs[at]
+            run_index = bisect_right(self._bounds, rank)
+            run = self._runs[run_index]
             index = bisect_left(run, rank, key=_rank)
             if index == len(run) or _rank(run[index]) != rank:
                 return False
-        self._delete(at, index, 1)
+        self._delete(run_index, index, 1)
         return True
 
     def remove_all(self, items: list[Item]) -> None:
         """Remove items that are in the set, given in its order. This is fastest if they are the oldest."""
-        done = 0
-        while done < len(items):
-            count = min(len(items) - done, len(self._runs[0]))
-            if self._runs[0][count - 1] is not items[done + count - 1]:  # they are not simply the oldest
-                for item in paced(items[done:]):
+        removed_count = 0
+        while removed_count < len(items):
+            count = min(len(items) - removed_count, len(self._runs[0]))
+            if self._runs[0][count - 1] is not items[removed_count + count - 1]:  # they are not simply the oldest
+                for item in paced(items[removed_count:]):
                     self.discard(item)
                 return
-            self._delete(0, 0, count)
-            done += count
+            self._delete(0, 0, count)  # from the beginning of the first run
+            removed_count += count
 
-    def _delete(self, at: int, index: int, count: int) -> None:
-        del self._runs[at][index : index + count]
-        if not self._runs[at] and self._bounds:
-            del self._runs[at], self._bounds[max(at - 1, 0)]
+    def _delete(self, run_index: int, index: int, count: int) -> None:
+        del self._runs[run_index][index : index + count]
+        if not self._runs[run_index] and self._bounds:
+            del self._runs[run_index], self._bounds[max(run_index - 1, 0)]
 
 
 def _in_order(items: Collection[Item]) -> Iterator[list[Item]]:

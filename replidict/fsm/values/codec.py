@@ -196,7 +196,7 @@ def encode(value: Any, most: int = sys.maxsize, /) -> bytes:
         except (OverflowError, UnicodeEncodeError):
             pass  # a large int or a lone surrogate, which needs an extension
     try:
-        return encode_large(_wire(value, most))
+        return encode_large(_to_msgpack_types(value, most))
     except _Refused as refused:
         raise EncodingError(str(refused)) from None
     except RecursionError as error:
@@ -260,6 +260,7 @@ def encode_key(key: Any, /) -> bytes:
     try:
         data = encode(key)
     except EncodingError as error:
+        # The message is about a value, so reword it for a key.
         text = str(error).replace(_INSTEAD, _INSTEAD_AS_KEY).replace(_WITH_TYPE, "")
         text = text.replace("can't store this value", "can't store this key", 1)
         text = text.replace("can't store the part", "can't store this key: the part", 1)
@@ -305,8 +306,8 @@ def quick_decoder(codec: Codec, /) -> Callable[[bytes], Any]:
     return unpack if type(codec) is FaithfulCodec else codec.decode
 
 
-# Encoding. `_wire` copies the value into MessagePack's types and extensions, and checks every part of the copy. So
-# even if another thread modifies the value concurrently, nothing unchecked is encoded.
+# Encoding. `_to_msgpack_types` copies the value into MessagePack's types and extensions, and checks every part of the
+# copy. So even if another thread modifies the value concurrently, nothing unchecked is encoded.
 
 _NATIVE: Final = frozenset({type(None), bool, float, bytes})
 _TEXTS: Final = frozenset({str, bytes})
@@ -332,49 +333,55 @@ class _PartlyEncoded(msgspec.Struct):
 
     kind: type
     parts: tuple[Any, ...]
-    wired: list[Any] = []
+    converted: list[Any] = []
 
     def step(self) -> str:
         """Return the path of the next part, for error messages."""
-        position = len(self.wired)
+        position = len(self.converted)
         if self.kind is not dict:
             return f"[{position}]"
         return f"[{brief(self.parts[position - 1])}]" if position % 2 else f"<key {position // 2}>"
 
     def close(self, depth: int) -> Any:
-        """Return the encoded container. All its parts must already be encoded."""
+        """Return the container as a type that msgspec can encode. All its parts must already be converted. `depth` is
+        how deeply it is nested."""
         kind = self.kind
-        wired = self.wired
+        converted = self.converted
         if kind is list:
-            native: Any = wired
+            native: Any = converted
         elif kind is dict:
-            # A MessagePack map can be used only if all keys are scalars, which `_wire` leaves as they are.
-            if not all(one is other for one, other in zip(wired[::2], self.parts[::2], strict=True)):
-                return Ext(6, encode_large(wired))
-            native = dict(zip(wired[::2], wired[1::2], strict=True))
-        else:
-            return Ext(_CONTAINERS[kind], encode_large(wired if kind is tuple else sorted(wired, key=encode_large)))
+            # A MessagePack map can be used only if all keys are scalars, which `_to_msgpack_types` leaves as they are.
+            if not all(one is other for one, other in zip(converted[::2], self.parts[::2], strict=True)):
+                return Ext(_CONTAINERS[dict], encode_large(converted))
+            native = dict(zip(converted[::2], converted[1::2], strict=True))
+        else:  # a tuple or a set; the elements of a set are sorted, so that equal sets have the same bytes
+            items = converted if kind is tuple else sorted(converted, key=encode_large)
+            return Ext(_CONTAINERS[kind], encode_large(items))
+        # msgspec recurses, so encode every `PACK_DEPTH` levels in advance to limit its use of the stack.
         return native if depth % PACK_DEPTH else Raw(encode_large(native))
 
 
-def _wire(value: Any, most: int) -> Any:
-    """Convert a value to types that msgspec can encode. This function doesn't use recursion, so the maximum nesting
-    depth doesn't depend on the caller's stack."""
-    stack = [_PartlyEncoded(list, (value,))]
+def _to_msgpack_types(value: Any, most: int) -> Any:
+    """Convert a value to types that msgspec can encode. Raises `Oversized` as soon as it has more than `most` bytes.
+
+    This keeps its own stack of open containers instead of recursing, so the maximum nesting depth doesn't depend on the
+    caller's stack.
+    """
+    stack = [_PartlyEncoded(list, (value,))]  # an outer list that holds only the value
     size = 0  # of the texts and bytes so far, plus one byte for each part
     try:
         while True:
             top = stack[-1]
             parts = top.parts
-            wired = top.wired
-            while len(wired) < len(parts):
-                part = parts[len(wired)]
+            converted = top.converted
+            while len(converted) < len(parts):
+                part = parts[len(converted)]
                 kind = type(part)
                 if kind is bytes or (kind is str and part.isascii()):
-                    wired.append(part)
+                    converted.append(part)
                     size += len(part)
                 elif kind in _NATIVE:
-                    wired.append(part)
+                    converted.append(part)
                 elif kind in _CONTAINERS:
                     if len(stack) > MAX_DEPTH:
                         raise _Refused(_TOO_DEEP)
@@ -383,9 +390,9 @@ def _wire(value: Any, most: int) -> Any:
                     )
                     break  # convert the inner container first
                 else:
-                    leaf = _wire_leaf(part, kind)
-                    wired.append(leaf)
-                    if leaf is not part or kind is str:
+                    leaf = _convert_leaf(part, kind)
+                    converted.append(leaf)
+                    if leaf is not part or kind is str:  # an extension or a text, which may be large
                         size += len(part if leaf is part else leaf.data)
                         if size > most:
                             raise Oversized(size)
@@ -395,26 +402,27 @@ def _wire(value: Any, most: int) -> Any:
                 if size > most:
                     raise Oversized(size)
                 if not stack:
-                    return wired[0]
-                stack[-1].wired.append(top.close(len(stack)))
+                    return converted[0]
+                stack[-1].converted.append(top.close(len(stack)))
     except _Refused as refused:
         steps = [opened.step() for opened in stack[1:]]
         raise _Refused(refused.reason, [*steps, *refused.path]) from None
 
 
-def _wire_leaf(value: Any, kind: type) -> Any:
+def _convert_leaf(value: Any, kind: type) -> Any:
     """Convert a value that is not a container: return it as it is if MessagePack supports it, or else as an
     extension."""
     if kind is str:
         try:
-            value.isascii() or value.encode()
+            if not value.isascii():
+                value.encode()  # fails if it has a lone surrogate
             return value
         except UnicodeEncodeError:
-            return Ext(2, value.encode("utf-8", "surrogatepass"))
+            return Ext(2, value.encode("utf-8", "surrogatepass"))  # 2: a str with lone surrogates
     if kind is int:
         if -(2**63) <= value < 2**64:
             return value
-        return Ext(1, value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
+        return Ext(1, value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))  # 1: a large int
     extension = _LEAVES.get(kind)
     if extension is None:
         raise _Refused(_why_not(kind))
@@ -422,7 +430,7 @@ def _wire_leaf(value: Any, kind: type) -> Any:
     return Ext(code, payload(value))
 
 
-def _clock(time: dt.time | dt.datetime) -> list[Any]:
+def _time_fields(time: dt.time | dt.datetime) -> list[Any]:
     return [time.hour, time.minute, time.second, time.microsecond, time.fold, _zone(time)]
 
 
@@ -433,17 +441,17 @@ def _zone(time: dt.time | dt.datetime) -> Any:
         if zone is None:
             return None
         if zone is dt.UTC:
-            return [0]
+            return [0]  # the offset in microseconds
         if type(zone) is dt.timezone:
             offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]  # returns the name only if it has one
-            return [offset // dt.timedelta(microseconds=1), *(_wire_leaf(part, str) for part in name)]
+            return [offset // dt.timedelta(microseconds=1), *(_convert_leaf(part, str) for part in name)]
         if type(zone) is not ZoneInfo:
-            if (fixed := _fixed_offset(time, zone)) is not None:
-                return [fixed // dt.timedelta(microseconds=1)]
+            if (fixed_offset := _fixed_offset(time, zone)) is not None:
+                return [fixed_offset // dt.timedelta(microseconds=1)]
             raise _Refused(f"a tzinfo of type {_name(type(zone))}; use datetime.timezone or zoneinfo.ZoneInfo")
         # The key alone is not enough: a zone that was made from a file, or with `ZoneInfo.no_cache`, may differ from
         # `ZoneInfo(key)`.
-        if zone.key is None or _load_zone(_wire_leaf(zone.key, type(zone.key))) is not zone:
+        if zone.key is None or _load_zone(_convert_leaf(zone.key, type(zone.key))) is not zone:
             raise _Refused(f"the zone {zone!r} is not what ZoneInfo(key) returns; use ZoneInfo(key)")
         return zone.key
     except _Refused as refused:
@@ -454,8 +462,8 @@ def _fixed_offset(time: dt.time | dt.datetime, zone: dt.tzinfo) -> dt.timedelta 
     """Return the offset of a tzinfo if it is the same throughout the year, or None otherwise."""
     try:
         offset = time.utcoffset()
-        others = (None, dt.datetime(2000, 1, 1, tzinfo=zone), dt.datetime(2000, 7, 1, tzinfo=zone))
-        return offset if all(zone.utcoffset(other) == offset for other in others) else None
+        samples = (None, dt.datetime(2000, 1, 1, tzinfo=zone), dt.datetime(2000, 7, 1, tzinfo=zone))
+        return offset if all(zone.utcoffset(sample) == offset for sample in samples) else None
     except Exception:  # noqa: BLE001 -- a program's tzinfo may raise anything, for instance when it gets None
         reraise_signal()
         return None
@@ -490,9 +498,9 @@ _CONTAINERS: Final[dict[type, int]] = {list: 0, tuple: 3, set: 4, frozenset: 5, 
 
 _LEAVES: Final[dict[type, tuple[int, Callable[[Any], bytes]]]] = {
     Decimal: (7, lambda d: str(d).upper().encode()),  # with some decimal contexts, str() writes a lowercase e (rule 2)
-    dt.datetime: (8, lambda t: _pack([t.year, t.month, t.day, *_clock(t)])),
+    dt.datetime: (8, lambda t: _pack([t.year, t.month, t.day, *_time_fields(t)])),
     dt.date: (9, lambda d: _pack([d.year, d.month, d.day])),
-    dt.time: (10, lambda t: _pack(_clock(t))),
+    dt.time: (10, lambda t: _pack(_time_fields(t))),
     dt.timedelta: (11, lambda d: _pack([d.days, d.seconds, d.microseconds])),
     UUID: (12, lambda u: u.bytes + _SAFETY_BYTE[u.is_safe]),
     bytearray: (13, bytes),
@@ -625,7 +633,7 @@ def to_json(value: Any, max_bits: int | None = None) -> str:
     kind = type(value)
     if kind is dict:
         if not all(type(key) is str for key in value):
-            raise TypeError("not all keys of a dict are text")
+            raise TypeError("JSON can't represent a dict with keys that are not str")
         return "{" + ", ".join(f"{_json_scalar(key)}: {to_json(item, max_bits)}" for key, item in value.items()) + "}"
     if kind in (set, frozenset):
         value = sorted(value, key=encode)
@@ -633,16 +641,16 @@ def to_json(value: Any, max_bits: int | None = None) -> str:
         return "[" + ", ".join(map(to_json, value, repeat(max_bits))) + "]"
     if kind is int:
         if max_bits is not None and value.bit_length() > max_bits:
-            raise ValueError(f"an int has more than {max_bits:,} bits")
+            raise ValueError(f"an int of more than {max_bits:,} bits is too large to show as JSON")
         return digits(value)
     if kind in (str, float, bool, type(None)):
         return _json_scalar(value)
     if kind is Json:
         return value  # type: ignore[no-any-return]
-    simple = msgspec.to_builtins(value)
-    if type(simple) is kind:
+    builtin_value = msgspec.to_builtins(value)
+    if type(builtin_value) is kind:  # msgspec has left it as it is
         raise TypeError(f"JSON can't represent the type {kind.__name__}")
-    return to_json(simple, max_bits)
+    return to_json(builtin_value, max_bits)
 
 
 _json_scalar: Final = json.JSONEncoder(allow_nan=False).encode

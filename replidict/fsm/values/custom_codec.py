@@ -61,7 +61,7 @@ class LabelledCodec:
         self._codec = codec
         self._is_fully_labelled = is_fully_labelled
         self._label = b""  # made on first use, so that opening a dict does not run the program's code
-        self._readable = {_NO_SAMPLE}  # labels that have passed the check
+        self._readable_labels = {_NO_SAMPLE}  # labels that have passed the check
 
     def encode(self, value: Any, /) -> bytes:
         """Return the label and the codec's bytes."""
@@ -78,17 +78,22 @@ class LabelledCodec:
         if label:
             if not self._can_read(label):
                 raise self._mismatch("another custom codec")
-        elif self._is_fully_labelled() and not self._can_read_built_in():
-            raise self._mismatch("the built-in codec")
-        value = self._codec.decode(encoded)
-        # Decoding the sample is not enough: any MessagePack codec does, but misreads a tuple or a `Decimal`.
-        if not label and self._is_fully_labelled() and not _is_built_in(value, data) and not self._would_write(data):
-            raise self._mismatch("the built-in codec")
-        return value
+        elif self._is_fully_labelled():  # then only the built-in codec writes values without a label
+            return self._decode_built_in(data)
+        return self._codec.decode(encoded)
+
+    def _decode_built_in(self, data: bytes) -> Any:
+        """Decode a value of the built-in codec with this codec. Raises `EncodingError` if that would misread it."""
+        if self._can_read_built_in():
+            value = self._codec.decode(data)
+            # Check this value, too: any MessagePack codec can read the sample, but misreads a tuple or a `Decimal`.
+            if _is_built_in(value, data) or self._would_write(data):
+                return value
+        raise self._mismatch("the built-in codec")
 
     def _can_read_built_in(self) -> bool:
         """Whether this codec correctly decodes the built-in codec's sample of the probe that it uses itself."""
-        probe, _ = _parts(self._own_label())
+        probe, _ = _split_label(self._own_label())
         return self._can_read(_BUILT_IN[probe], built_in=True)
 
     def _would_write(self, data: bytes) -> bool:
@@ -111,34 +116,36 @@ class LabelledCodec:
     def _make_label(self) -> bytes:
         """Return this codec's label, which has its bytes for the first of `PROBES` that gives a short and stable
         sample."""
-        for number, probe in enumerate(PROBES):
+        for probe_index, probe in enumerate(PROBES):
             try:
                 sample = self._codec.encode(probe)
-                again = self._codec.encode(probe)
+                second_sample = self._codec.encode(probe)
             except Exception:  # noqa: BLE001 -- a codec need not support this type
                 reraise_signal()
                 continue
             # A codec that encrypts has no stable sample, and a later key might not be able to read it.
-            if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == again:
-                return _label(number, sample)
+            if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == second_sample:
+                return _label(probe_index, sample)
         return _NO_SAMPLE
 
     def _can_read(self, label: bytes, *, built_in: bool = False) -> bool:
-        """Whether this codec may read a value with this label: it must decode the label's sample correctly."""
-        if label in self._readable or label == self._own_label():
+        """Whether this codec may read a value with this label. A label has a sample: the writer's bytes for one of
+        `PROBES`. This codec must decode them correctly. `built_in` says that the writer is the built-in codec."""
+        if label in self._readable_labels or label == self._own_label():
             return True
-        probe, sample = _parts(label)
+        probe_index, sample = _split_label(label)
         try:
             decoded = self._codec.decode(sample)
             # A codec may change the type of what it stores, so also compare with its own round trip.
-            readable = decoded == PROBES[probe] or decoded == self._codec.decode(self._codec.encode(PROBES[probe]))
+            probe = PROBES[probe_index]
+            is_readable = decoded == probe or decoded == self._codec.decode(self._codec.encode(probe))
         except Exception:  # noqa: BLE001 -- a program's codec may raise anything
             reraise_signal()
             # A codec without a sample may be a stricter version of the one that wrote the value.
             return self._label == _NO_SAMPLE and not built_in
-        if readable and len(self._readable) < _KNOWN_MAX:
-            self._readable.add(label)
-        return bool(readable)
+        if is_readable and len(self._readable_labels) < _KNOWN_MAX:
+            self._readable_labels.add(label)
+        return bool(is_readable)
 
 
 def _is_built_in(value: Any, data: bytes) -> bool:
@@ -149,7 +156,7 @@ def _is_built_in(value: Any, data: bytes) -> bool:
         return False
 
 
-def _parts(label: bytes) -> tuple[int, bytes]:
+def _split_label(label: bytes) -> tuple[int, bytes]:
     """Return the position of a label's probe, and its sample. Without a sample, returns 0 and empty bytes."""
     body = label[len(LABEL) + 1 :]
     return (body[0], body[1:]) if body else (0, b"")

@@ -24,6 +24,9 @@ from replidict.runtime.long_work import paced
 
 EXTENSIONS_OF_ITEMS: Final = frozenset({3, 4, 5, 6})
 """The codes of the extensions that contain an array of encoded values (see `codec`)."""
+_TUPLE: Final = 3
+_SET: Final = 4
+_DICT: Final = 6
 
 
 class NotEncoded(ValueError):
@@ -63,145 +66,155 @@ class _PartlyDecoded(Struct):
 _ARRAY = -1001
 _MAP = -1002
 _WHOLE = -1003
-_ENDED: Final = "the data is truncated"
+_TRUNCATED: Final = "the data is truncated"
 
-_SIZED: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bin and str: the size of the length field
-_FIXED: Final = {
+_LENGTH_WIDTHS: Final = {
+    0xC4: 1,
+    0xC5: 2,
+    0xC6: 4,
+    0xD9: 1,
+    0xDA: 2,
+    0xDB: 4,
+}  # bin and str: the size of the length field
+_FIXED_SIZES: Final = {
     0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9,
 }  # fmt: skip
-_COUNTED: Final = {0xDC: (_ARRAY, 2), 0xDD: (_ARRAY, 4), 0xDE: (_MAP, 2), 0xDF: (_MAP, 4)}
-_EXT: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
-_FIXED_EXT: Final = {0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16}
+_CONTAINER_HEADS: Final = {0xDC: (_ARRAY, 2), 0xDD: (_ARRAY, 4), 0xDE: (_MAP, 2), 0xDF: (_MAP, 4)}
+_ARRAY_HEADS: Final = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
+_MAP_HEADS: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])
+_EXT_LENGTH_WIDTHS: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
+_FIXED_EXT_LENGTHS: Final = {0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16}
 
 
-def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
+def fold(data: bytes | memoryview, make: Maker, max_depth: int | None) -> Any:
     """Parse these bytes, and return the result that `make` builds from them.
 
-    Raises `NotEncoded` if the bytes are not MessagePack, or if containers are nested more than `most` levels deep.
+    Raises `NotEncoded` if the bytes are not MessagePack, or if containers are nested more than `max_depth` levels deep.
     Errors from `make` are propagated.
     """
     data = bytes(data)
-    at = 0
-    stack = [_PartlyDecoded(_WHOLE, 1)]
+    offset = 0
+    stack = [_PartlyDecoded(_WHOLE, count=1)]  # the open containers; the outermost holds only the value
     while True:
         top = stack[-1]
-        if most is not None and len(stack) > most + 1:
-            raise NotEncoded(f"nested more than {most} containers deep")
+        if max_depth is not None and len(stack) > max_depth + 1:
+            raise NotEncoded(f"nested more than {max_depth} containers deep")
         while len(top.parts) < top.count:
-            at, value = _next(data, at, make, stack)
+            offset, value = _read_part(data, offset, make, stack)
             if stack[-1] is not top:  # a container has begun, so read its parts first
                 break
             top.parts.append(value)
         else:  # the top container is complete
             stack.pop()
             if stack:
-                stack[-1].parts.append(_close(top, at, make))
-            elif at == len(data):
+                stack[-1].parts.append(_build_container_result(top, offset, make))
+            elif offset == len(data):
                 return top.parts[0]
             else:
                 raise NotEncoded("extra bytes follow the value")
 
 
-def _close(top: _PartlyDecoded, at: int, make: Maker) -> Any:
+def _build_container_result(top: _PartlyDecoded, offset: int, make: Maker) -> Any:
     if top.code == _ARRAY:
         return make.array(top.parts)
     if top.code == _MAP:
         return make.mapping(top.parts)
-    if at != top.end:
-        raise NotEncoded("an extension holds more than its items")
+    if offset != top.end:
+        raise NotEncoded("the length of a tuple, set or dict doesn't match its items")
     return make.container(top.code, top.parts)
 
 
-def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
-    """Read the part of the value that begins at the offset `at`. Returns its end offset and the result from `make`.
+def _read_part(data: bytes, offset: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
+    """Read the part of the value that begins at `offset`. Returns its end offset and the result from `make`.
 
     A container is pushed onto `stack` without reading its contents. In that case, the return value is (offset of the
     contents, None).
     """
-    if at >= len(data):
-        raise NotEncoded(_ENDED)
-    head = data[at]
+    if offset >= len(data):
+        raise NotEncoded(_TRUNCATED)
+    head = data[offset]
     if head < 0x80 or head >= 0xE0:  # a small int
-        end = at + 1
-    elif head < 0xA0:  # a short map or array
+        end = offset + 1
+    elif head < 0xA0:  # a short map or array, with its length in the low 4 bits
         code, count = (_MAP, 2 * (head & 15)) if head < 0x90 else (_ARRAY, head & 15)
         stack.append(_PartlyDecoded(code, count))
-        return at + 1, None
-    elif head < 0xC0:  # a short str
-        end = at + 1 + (head & 31)
-    elif head in _FIXED:
-        end = at + _FIXED[head]
-    elif head in _SIZED:
-        width = _SIZED[head]
-        end = at + 1 + width + _number(data, at + 1, width)
-    elif head in _COUNTED:
-        code, width = _COUNTED[head]
-        count = _number(data, at + 1, width)
+        return offset + 1, None
+    elif head < 0xC0:  # a short str, with its length in the low 5 bits
+        end = offset + 1 + (head & 31)
+    elif head in _FIXED_SIZES:  # None, a bool, a float or a larger int
+        end = offset + _FIXED_SIZES[head]
+    elif head in _LENGTH_WIDTHS:  # bytes or a longer str
+        width = _LENGTH_WIDTHS[head]
+        end = offset + 1 + width + _read_length(data, offset + 1, width)
+    elif head in _CONTAINER_HEADS:  # a longer map or array
+        code, width = _CONTAINER_HEADS[head]
+        count = _read_length(data, offset + 1, width)
         stack.append(_PartlyDecoded(code, 2 * count if code == _MAP else count))
-        return at + 1 + width, None
+        return offset + 1 + width, None
     else:
-        return _extension(data, at, head, make, stack)
+        return _read_extension(data, offset, head, make, stack)
     if end > len(data):
-        raise NotEncoded(_ENDED)
-    return end, make.leaf(data[at:end])
+        raise NotEncoded(_TRUNCATED)
+    return end, make.leaf(data[offset:end])
 
 
-def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
-    """Like `_next`, for an extension whose first byte is `head`."""
-    if head in _FIXED_EXT:
-        length = _FIXED_EXT[head]
-        start = at + 2
-    elif head in _EXT:
-        width = _EXT[head]
-        length = _number(data, at + 1, width)
-        start = at + 2 + width
+def _read_extension(data: bytes, offset: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
+    """Like `_read_part`, for an extension whose first byte is `head`."""
+    if head in _FIXED_EXT_LENGTHS:
+        length = _FIXED_EXT_LENGTHS[head]
+        start = offset + 2
+    elif head in _EXT_LENGTH_WIDTHS:
+        width = _EXT_LENGTH_WIDTHS[head]
+        length = _read_length(data, offset + 1, width)
+        start = offset + 2 + width
     else:
-        raise NotEncoded(f"no part begins with {head:#x}")
+        raise NotEncoded(f"no MessagePack value begins with the byte {head:#x}")
     end = start + length
     if end > len(data):
-        raise NotEncoded(_ENDED)
-    code = data[start - 1]
+        raise NotEncoded(_TRUNCATED)
+    code = data[start - 1]  # the last byte of the header
     if code not in EXTENSIONS_OF_ITEMS:
         return end, make.extension(code, data[start:end])
-    if start == end or not (0x90 <= data[start] < 0xA0 or data[start] in (0xDC, 0xDD)):
-        raise NotEncoded("an extension holds no items")
-    at, _ = _next(data, start, make, stack)  # this opens the array of items
+    if start == end or data[start] not in _ARRAY_HEADS:
+        raise NotEncoded("the items of a tuple, set or dict are not a MessagePack array")
+    offset, _ = _read_part(data, start, make, stack)  # this opens the array of items
     stack[-1].code = code
     stack[-1].end = end
-    return at, None
+    return offset, None
 
 
 def has_more_parts(data: bytes | bytearray, most: int) -> bool:
     """Whether MessagePack data has more than `most` scalars and containers. This decodes nothing, and takes no memory.
     An extension counts as a scalar. Invalid data raises no error."""
-    at = 0
+    offset = 0
     end = len(data)
     if end <= most:
         return False
     for _ in paced(range(most)):
-        head = data[at]
+        head = data[offset]
         if head < 0xC0:  # a small int, or a short map, array or str
-            at += 1 + (head & 31 if head >= 0xA0 else 0)
-        elif width := _SIZED.get(head) or _EXT.get(head):
-            at += 1 + width + (head in _EXT) + int.from_bytes(data[at + 1 : at + 1 + width], "big")
+            offset += 1 + (head & 31 if head >= 0xA0 else 0)
+        elif width := _LENGTH_WIDTHS.get(head) or _EXT_LENGTH_WIDTHS.get(head):
+            length = int.from_bytes(data[offset + 1 : offset + 1 + width], "big")
+            offset += 1 + width + (head in _EXT_LENGTH_WIDTHS) + length  # an extension has one more byte, its code
         else:
-            at += _SKIPPED.get(head, 1)
-        if at >= end:
+            offset += _BYTES_TO_SKIP.get(head, 1)
+        if offset >= end:
             return False
     return True
 
 
-_SKIPPED: Final = (
-    _FIXED
-    | {head: 1 + width for head, (_, width) in _COUNTED.items()}
-    | {head: 2 + length for head, length in _FIXED_EXT.items()}
+_BYTES_TO_SKIP: Final = (
+    _FIXED_SIZES
+    | {head: 1 + width for head, (_, width) in _CONTAINER_HEADS.items()}
+    | {head: 2 + length for head, length in _FIXED_EXT_LENGTHS.items()}
 )
 
 
-def _number(data: bytes, at: int, width: int) -> int:
-    if at + width > len(data):
-        raise NotEncoded(_ENDED)
-    return int.from_bytes(data[at : at + width], "big")
+def _read_length(data: bytes, offset: int, width: int) -> int:
+    if offset + width > len(data):
+        raise NotEncoded(_TRUNCATED)
+    return int.from_bytes(data[offset : offset + width], "big")
 
 
 # -- decoding ---------------------------------------------------------------------------------------------------------
@@ -269,23 +282,23 @@ class Scalars:
 
     def container(self, code: int, parts: list[Any], /) -> Any:
         """Refuse an extension that contains values."""
-        raise NotEncoded("a container among scalars")
+        raise NotEncoded("a date or time contains a tuple, set or dict")
 
     def mapping(self, parts: list[Any], /) -> Any:
         """Refuse a map."""
-        raise NotEncoded("a map among scalars")
+        raise NotEncoded("a date or time contains a dict")
 
 
 def build_container(code: int, parts: list[Any]) -> Any:
     """Return the value of an extension that contains `parts`."""
-    if code == 3:
+    if code == _TUPLE:
         return tuple(parts)
-    if code == 6:
-        made = dict(zip(parts[::2], parts[1::2], strict=True))
-        if 2 * len(made) != len(parts):
+    if code == _DICT:
+        mapping = dict(zip(parts[::2], parts[1::2], strict=True))
+        if 2 * len(mapping) != len(parts):
             raise ValueError("a dict holds a key twice")
-        return made
-    elements = set(parts) if code == 4 else frozenset(parts)
+        return mapping
+    elements = set(parts) if code == _SET else frozenset(parts)
     if len(elements) != len(parts):
         raise ValueError("a set holds an element twice")
     return elements
@@ -325,30 +338,30 @@ def unpack_unhashed(data: bytes | Raw, depth: int = 0) -> Any:
     if depth > MAX_DEPTH:
         raise NotEncoded(f"nested more than {MAX_DEPTH} containers deep")
 
-    def items(array: bytes | Raw) -> list[Any]:
+    def unpack_array(array: bytes | Raw) -> list[Any]:
         return [unpack_unhashed(part, depth + 1) for part in _open_array(array)]
 
     head = memoryview(data)[0]
-    if 0x90 <= head < 0xA0 or head in (0xDC, 0xDD):  # an array
-        return items(data)
-    if 0x80 <= head < 0x90 or head in (0xDE, 0xDF):  # a map
+    if head in _ARRAY_HEADS:
+        return unpack_array(data)
+    if head in _MAP_HEADS:
         try:
-            opened = _open_map(data)
-        except ValidationError:
+            raw_values = _open_map(data)
+        except ValidationError:  # a key is not a str
             return {None: None}
-        return {key: unpack_unhashed(part, depth + 1) for key, part in opened.items()}
-    found = _decode_scalar(data)
-    if type(found) is not Ext:
-        return found
-    code = found.code
-    if 8 <= code <= 11:
-        raise ValueError("a time is too long")  # times are made of MessagePack, which could hide a map
+        return {key: unpack_unhashed(part, depth + 1) for key, part in raw_values.items()}
+    value = _decode_scalar(data)
+    if type(value) is not Ext:
+        return value
+    code = value.code
+    if 8 <= code <= 11:  # a datetime, date, time or timedelta, whose MessagePack content could hide a map
+        raise ValueError(f"a date or time has more than {HASHED_MAX:,} bytes")
     if code not in EXTENSIONS_OF_ITEMS:
-        return build_leaf(code, bytes(found.data))
-    parts = items(bytes(found.data))
-    if code == 6:
+        return build_leaf(code, bytes(value.data))
+    parts = unpack_array(bytes(value.data))
+    if code == _DICT:
         return build_container(code, parts) if {str}.issuperset(map(type, parts[::2])) else {None: None}
-    return tuple(parts) if code == 3 else parts
+    return tuple(parts) if code == _TUPLE else parts
 
 
 Unpack: TypeAlias = Callable[[bytes | memoryview], Any]
@@ -362,24 +375,24 @@ def unpacker(leaf: Callable[[int, memoryview], Any], deep: Callable[[int, memory
     def extension(code: int, data: memoryview) -> Any:
         if code not in EXTENSIONS_OF_ITEMS:
             return leaf(code, data)
-        return deep(code, data) if inner is None else build_container(code, _checked(inner(data)))
+        return deep(code, data) if inner is None else build_container(code, _require_list(inner(data)))
 
     return Decoder(ext_hook=extension).decode
 
 
 def _deep(code: int, data: memoryview) -> Any:
-    return build_container(code, _checked(fold(data, ValueBuilder(), MAX_DEPTH)))
+    return build_container(code, _require_list(fold(data, ValueBuilder(), MAX_DEPTH)))
 
 
-def _checked(items: Any) -> list[Any]:
+def _require_list(items: Any) -> list[Any]:
     if type(items) is not list:
-        raise ValueError("an extension holds no items")
+        raise ValueError("the content of a MessagePack extension is not an array")
     return items
 
 
 def _flat_extension(code: int, data: memoryview) -> Any:
     if code != 2:
-        raise ValueError(f"unexpected extension with code {code}")
+        raise ValueError(f"a date or time contains a MessagePack extension with the code {code}")
     return build_leaf(code, data)
 
 
@@ -388,14 +401,14 @@ _unpack_flat: Final = Decoder(ext_hook=_flat_extension).decode
 
 
 def _items(data: bytes | memoryview) -> list[Any]:
-    return _checked(_unpack_flat(data))
+    return _require_list(_unpack_flat(data))
 
 
 def _as_decimal(data: bytes | memoryview) -> Decimal:
     text = str(data, "ascii")
     value = Decimal(text)
     if str(value).upper() != text:  # some decimal contexts turn Decimal("garbage") into NaN
-        raise ValueError("not a decimal number")
+        raise ValueError("the text of a Decimal is not a valid number")
     return value
 
 
@@ -419,7 +432,7 @@ def _as_uuid(data: bytes | memoryview) -> UUID:
     number = bytes(data[:16])
     safety = bytes(data[16:])
     if safety not in SAFETY:
-        raise ValueError("not a value of `SafeUUID`")
+        raise ValueError("the 16 bytes of a UUID are followed by an unknown suffix")
     return UUID(bytes=number, is_safe=SAFETY[safety])
 
 

@@ -53,59 +53,61 @@ class Malformed(EncodingError):
     text."""
 
 
-class _Nested(Exception):
+class _NeedsSlowPath(Exception):
     """The value contains a type that the fast path does not support."""
 
 
 def _no_extension(code: int, data: memoryview) -> Any:
-    raise _Nested
+    raise _NeedsSlowPath
 
 
-def _shallow(code: int, data: memoryview) -> Any:
+def _decode_simple_extension(code: int, data: memoryview) -> Any:
     """Decode an extension for the fast path of `canonical_key`: an int, a str, a Decimal, or a flat tuple, which
-    becomes its canonical key. Raises `_Nested` for anything else."""
+    becomes its canonical key. Raises `_NeedsSlowPath` for anything else."""
     if code != 3:
         return build_leaf(code, data) if code in (1, 2, 7) else _no_extension(code, data)
     items = _leaves(data)
     if type(items) is not list or not _PLAIN.issuperset(map(type, items)):
-        raise _Nested
+        raise _NeedsSlowPath
     return (_pack(items),)
 
 
 _leaves: Final = Decoder(ext_hook=_no_extension).decode
-_flat: Final = Decoder(ext_hook=_shallow).decode
+_decode_simple_key: Final = Decoder(ext_hook=_decode_simple_extension).decode
 
 
 def canonical_key(key: bytes) -> Hashable:
-    """Return the canonical form of an encoded key. Two are equal if and only if `dict` considers the keys the same.
+    """Return the canonical form of an encoded key, under which the map stores it. Two are equal if and only if `dict`
+    considers the keys the same.
 
-    Raises `Malformed` if the bytes are not a key.
+    A str or None is its own canonical form. Any other key becomes a tuple of one bytes object, which is the same for
+    equal keys such as 1 and 1.0. Raises `Malformed` if the bytes are not a key.
     """
     try:
-        found = _flat(key)
-    except (_Nested, RecursionError, *MALFORMED):
+        decoded = _decode_simple_key(key)
+    except (_NeedsSlowPath, RecursionError, *MALFORMED):
         reraise_signal()
         return (_Comparables(key=True).bytes_of(key),)
-    kind = type(found)
-    # If `_flat` returns a tuple, that tuple is already the canonical key.
-    if kind is str or kind is tuple or found is None:
-        return found  # type: ignore[no-any-return]
-    if kind is int and -(2**63) <= found < 2**64:
-        return (_pack(found),)
-    if kind is float and found == found:
-        return (_number(found),)
+    kind = type(decoded)
+    # If `_decode_simple_key` returns a tuple, that tuple is already the canonical key.
+    if kind is str or kind is tuple or decoded is None:
+        return decoded  # type: ignore[no-any-return]
+    if kind is int and -(2**63) <= decoded < 2**64:
+        return (_pack(decoded),)
+    if kind is float and decoded == decoded:  # not NaN
+        return (_number(decoded),)
     return (_Comparables(key=True).bytes_of(key),)
 
 
 def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
     """Return the canonical forms of many encoded keys. If all are str, this is faster than `canonical_key` for each."""
-    listed = list(keys)
+    encoded_keys = list(keys)
     try:
-        found = list(map(_flat, paced(listed)))
-    except (_Nested, RecursionError, *MALFORMED):
+        decoded = list(map(_decode_simple_key, paced(encoded_keys)))
+    except (_NeedsSlowPath, RecursionError, *MALFORMED):
         reraise_signal()
-        found = [None]
-    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, paced_by_size(listed)))
+        decoded = [None]  # not a str, so the slow path below is taken
+    return decoded if _TEXT.issuperset(map(type, decoded)) else list(map(canonical_key, paced_by_size(encoded_keys)))
 
 
 _TEXT: Final = frozenset({str})
@@ -120,12 +122,12 @@ def canonical_key_of(key: object) -> Hashable:
         try:
             return (_pack(key),)
         except (OverflowError, UnicodeEncodeError):
-            pass
-    found = find_key(key)
-    return _NOWHERE if found is None else canonical_key(found)
+            pass  # a large int or a lone surrogate, which needs the slow path
+    encoded = find_key(key)
+    return _MATCHES_NO_KEY if encoded is None else canonical_key(encoded)
 
 
-_NOWHERE: Final = (None,)
+_MATCHES_NO_KEY: Final = (None,)
 
 
 def find_key(key: object) -> bytes | None:
@@ -134,20 +136,21 @@ def find_key(key: object) -> bytes | None:
     try:
         return encode_key(key)
     except EncodingError:
-        hashed = hash(key)
+        key_hash = hash(key)  # raises the `TypeError`
     try:
-        stored = _as_stored(key)
-        return encode_key(stored) if hash(stored) == hashed and stored == key else None
+        converted = _to_supported_types(key)
+        return encode_key(converted) if hash(converted) == key_hash and converted == key else None
     except (EncodingError, ValueError, TypeError, ArithmeticError):
         return None
 
 
-def _as_stored(key: Any) -> Any:
-    """Convert a key to supported types, if possible."""
+def _to_supported_types(key: Any) -> Any:
+    """Convert a key to an equal one of the types that the codec supports, such as an `IntEnum` to an int. Any other key
+    is returned as it is."""
     if isinstance(key, tuple | frozenset):
-        return (tuple if isinstance(key, tuple) else frozenset)(map(_as_stored, key))
+        return (tuple if isinstance(key, tuple) else frozenset)(map(_to_supported_types, key))
     if isinstance(key, str):
-        return str.__str__(key)
+        return str.__str__(key)  # unlike `str(key)`, this ignores a subclass's own `__str__`
     if isinstance(key, bytes):
         return memoryview(key).tobytes()
     if isinstance(key, Decimal):
@@ -157,24 +160,25 @@ def _as_stored(key: Any) -> Any:
     if isinstance(key, numbers.Number):
         return int(key.real) if key == int(key.real) else float(key.real)  # type: ignore[attr-defined]  # all other numbers have `real`
     if isinstance(key, dt.datetime):
-        return dt.datetime.combine(dt.date(key.year, key.month, key.day), _as_stored(key.timetz()), _fixed(key))
+        date = dt.date(key.year, key.month, key.day)
+        return dt.datetime.combine(date, _to_supported_types(key.timetz()), _fixed_zone(key))
     if isinstance(key, dt.date):
         return dt.date(key.year, key.month, key.day)
     if isinstance(key, dt.time):
-        return dt.time(key.hour, key.minute, key.second, key.microsecond, _fixed(key), fold=key.fold)
+        return dt.time(key.hour, key.minute, key.second, key.microsecond, _fixed_zone(key), fold=key.fold)
     if isinstance(key, dt.timedelta):
         return dt.timedelta(key.days, key.seconds, key.microseconds)
     return UUID(int=key.int) if isinstance(key, UUID) else key
 
 
-def _fixed(time: dt.datetime | dt.time) -> dt.timezone | None:
+def _fixed_zone(time: dt.datetime | dt.time) -> dt.timezone | None:
     offset = time.utcoffset()
     return None if offset is None else dt.timezone(offset)
 
 
-def key_at(where: Hashable, key: bytes) -> Hashable:
+def key_at(canonical: Hashable, key: bytes) -> Hashable:
     """Return the actual key for a canonical one. `key` is its encoded form."""
-    return decode(key) if type(where) is tuple else where
+    return decode(key) if type(canonical) is tuple else canonical
 
 
 # Values.
@@ -189,7 +193,7 @@ def equal(left: bytes, right: bytes, /) -> bool:
     """
     if left == right:
         return True
-    if not sys.flags.bytes_warning:
+    if not sys.flags.bytes_warning:  # with `python -b`, comparing str with bytes would warn or fail
         try:
             return bool(_quick(left) == _quick(right))
         except MemoryError:
@@ -206,7 +210,7 @@ def equal(left: bytes, right: bytes, /) -> bool:
 def _quick_leaf(code: int, data: memoryview) -> Any:
     """Refuse times, and huge ints, which `==` takes quadratic time to compare with a `Decimal`."""
     if code in (8, 10) or (code == 1 and len(data) > HUGE_DIGITS):
-        raise _Nested
+        raise _NeedsSlowPath
     return build_leaf(code, data)
 
 
@@ -273,42 +277,45 @@ class _Comparables:
     """
 
     def __init__(self, *, key: bool) -> None:
-        self._key = key
+        self._is_key = key
         self._huge: dict[_HugeNumber, int] = {}
 
     def bytes_of(self, data: bytes) -> bytes:
         """Convert an encoded key or value. Raises `Malformed` if the bytes are invalid."""
         try:
-            return fold(data, self, MAX_DEPTH if self._key else None)  # type: ignore[no-any-return]
+            return fold(data, self, MAX_DEPTH if self._is_key else None)  # type: ignore[no-any-return]
         except NotEncoded as error:
-            raise Malformed(f"these bytes are not a {'key' if self._key else 'value'}") from error
+            raise Malformed(f"these bytes are not a {'key' if self._is_key else 'value'}") from error
 
     def leaf(self, data: bytes, /) -> bytes:
         value = read_scalar(data)
         if not isinstance(value, int | float):
             return _pack(value)
-        if self._key and value != value:
-            raise NotEncoded("NaN")
+        if self._is_key and value != value:
+            raise NotEncoded("a key can't contain NaN")
         return _number(value)
 
     def extension(self, code: int, data: bytes, /) -> bytes:
-        if code in (8, 10) and _has_zone(code, data):
-            if self._key:
-                raise NotEncoded("a time zone")
+        """Return the comparable bytes of a value that is stored as an extension, and contains no other values."""
+        if code in (8, 10) and _has_zone(code, data):  # a datetime or time with a `ZoneInfo`
+            if self._is_key:
+                raise NotEncoded("a key can't contain a time with a ZoneInfo")
             raise _EqualsNothing
         value = read_leaf(code, data)
-        if self._key and why_no_key(value, type(value)) is not None:
-            raise NotEncoded("a part of no key")
-        if not self._key and _is_huge(value):
+        if self._is_key and why_no_key(value, type(value)) is not None:
+            raise NotEncoded(f"a key can't contain this {type(value).__name__}")
+        if not self._is_key and _is_huge(value):
+            # Converting a huge number is slow, so it is represented by a serial number, which equal ones share.
             return b"\xc1H" + _pack(self._huge.setdefault(_HugeNumber(value), len(self._huge)))
-        return _scalar(value, self._key)
+        return _scalar(value, self._is_key)
 
     def container(self, code: int, parts: list[Any], /) -> bytes:
-        if code == 3:
+        """Return the comparable bytes of a tuple, set, frozenset or dict, given those of its parts."""
+        if code == 3:  # a tuple
             return _array(parts)
-        if self._key and code != 5:
-            raise NotEncoded("not hashable")
-        if code == 6:
+        if self._is_key and code != 5:  # only a frozenset is hashable
+            raise NotEncoded("a key can't contain a set or dict")
+        if code == 6:  # a dict, with alternating keys and values
             if 2 * len(set(parts[::2])) != len(parts):
                 raise NotEncoded("a dict holds a key twice, or one without a value")
             return self.mapping(parts)
@@ -317,15 +324,15 @@ class _Comparables:
         return b"\xc1s" + _array(sorted(parts))
 
     def array(self, parts: list[Any], /) -> bytes:
-        if self._key:
-            raise NotEncoded("not hashable")
+        if self._is_key:
+            raise NotEncoded("a key can't contain a list")
         return b"\xc1l" + _array(parts)
 
     def mapping(self, parts: list[Any], /) -> bytes:
-        if self._key:
-            raise NotEncoded("not hashable")
-        made = dict(zip(parts[::2], parts[1::2], strict=True))
-        return b"\xc1d" + _array(sorted(key + item for key, item in made.items()))
+        if self._is_key:
+            raise NotEncoded("a key can't contain a dict")
+        pairs = dict(zip(parts[::2], parts[1::2], strict=True))
+        return b"\xc1d" + _array(sorted(key + item for key, item in pairs.items()))
 
 
 def _array(parts: Iterable[bytes]) -> bytes:
@@ -339,7 +346,10 @@ def _has_zone(code: int, data: bytes) -> bool:
 
 
 def _scalar(value: Any, key: bool) -> bytes:
-    """Return the comparable bytes of a value that was decoded from an extension. `key` says whether it is in a key."""
+    """Return the comparable bytes of a value that was decoded from an extension. `key` says whether it is in a key.
+
+    Types that MessagePack lacks begin with 0xC1, a byte that it never uses, and a letter that stands for the type.
+    """
     kind = type(value)
     if kind is int or kind is Decimal:
         return _number(value)
@@ -352,10 +362,10 @@ def _scalar(value: Any, key: bool) -> bytes:
         return _pack(bytes(value))
     if kind is dt.datetime:
         if value.tzinfo is None:
-            naive = [value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond]
-            return b"\xc1n" + _pack(naive)
-        since = value - _EPOCH
-        return b"\xc1a" + _pack([since.days, since.seconds, since.microseconds])
+            fields = [value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond]
+            return b"\xc1n" + _pack(fields)
+        since_epoch = value - _EPOCH
+        return b"\xc1a" + _pack([since_epoch.days, since_epoch.seconds, since_epoch.microseconds])
     if kind is dt.date:
         return b"\xc1D" + _pack([value.year, value.month, value.day])
     if kind is dt.timedelta:
@@ -382,7 +392,7 @@ def _number(value: float | Decimal) -> bytes:
     """Return the same bytes for equal numbers of any type."""
     if isinstance(value, Decimal):
         return _decimal(value)
-    if value != value:
+    if value != value:  # NaN
         raise _EqualsNothing
     if isinstance(value, float):
         if not value.is_integer():
@@ -394,6 +404,7 @@ def _number(value: float | Decimal) -> bytes:
     # Strip the trailing zeros, many at a time, so that the result is the same as for an equal `Decimal`.
     digits = abs(value)
     zeros = 0
+    # `step` is how many zeros to try at once. It begins as a power of two above the number of decimal digits.
     step = 0 if digits % 10 else 1 << (digits.bit_length() // 3).bit_length()
     while step:
         shorter, rest = divmod(digits, 10**step)
@@ -413,19 +424,19 @@ def _decimal(value: Decimal) -> bytes:
         return _pack(float(value))
     sign, digits, exponent = value.as_tuple()
     assert isinstance(exponent, int)
-    count = len(digits)
-    while count and not digits[count - 1]:
-        count -= 1
-    if not count:
+    significant_digits = len(digits)
+    while significant_digits and not digits[significant_digits - 1]:  # don't count trailing zeros
+        significant_digits -= 1
+    if not significant_digits:
         return _pack(0)
-    exponent += len(digits) - count
-    if exponent >= 0 and count + exponent <= 20:
+    exponent += len(digits) - significant_digits
+    if exponent >= 0 and significant_digits + exponent <= 20:  # an integer that may fit into 64 bits
         return _number(int(value))
     if exponent < 0:
-        near = float(value)
-        if Decimal.from_float(near) == value:  # `from_float` works in any decimal context
-            return _pack(near)
-    return _scaled(bool(sign), int(Decimal((0, digits[:count], 0))), exponent)
+        nearest_float = float(value)
+        if Decimal.from_float(nearest_float) == value:  # `from_float` works in any decimal context
+            return _pack(nearest_float)
+    return _scaled(bool(sign), int(Decimal((0, digits[:significant_digits], 0))), exponent)
 
 
 def _scaled(negative: bool, digits: int, exponent: int) -> bytes:

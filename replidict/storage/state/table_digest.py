@@ -37,7 +37,7 @@ def digest_after(
     # A digest is a sum of hashes. So compute what the changes add to it, and replace the hash of the counters.
     hashes = StateDigest(old_sessions)
     sum_before = hashes.settle()
-    hashes.follow(changes, system_rows)
+    hashes.add_changes(changes, system_rows)
     difference = hashes.settle() - sum_before
 
     counters_hash = digest_of(0, applied.revision, applied.next_position)

@@ -235,10 +235,10 @@ def test_untrusted_values_have_the_same_json():
     large = {"a": (padding, {padding, 1}), "b": {"\ud800": padding}, "c": [bytearray(20_000), 2**140_000]}
     assert to_json(decode_untrusted(encode(large))) == to_json(large)
     for keys in ({1: 2}, {(1,): 2}, {1: padding}, {(1,): padding}):
-        with pytest.raises(TypeError, match="not all keys"):
+        with pytest.raises(TypeError, match="keys that are not str"):
             to_json(decode_untrusted(encode([padding, keys])))
     for data in (encode(value)[:-1], msgspec.msgpack.encode(msgspec.msgpack.Ext(9, encode({1: padding})))):
-        with pytest.raises(EncodingError, match=r"truncated|too long"):
+        with pytest.raises(EncodingError, match=r"truncated|a date or time has more than"):
             decode_untrusted(data)
 
 
