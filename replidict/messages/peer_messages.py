@@ -268,7 +268,7 @@ class MembersAre(_Message, frozen=True, tag=15):
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""
         if not self.voters or set(self.voters) & set(self.learners):
-            raise ValueError(f"{self.voters} and {self.learners} can't be voters and learners")
+            raise ValueError(f"the voters {self.voters} are empty, or overlap with the learners {self.learners}")
 
 
 class AddMember(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -98,8 +98,8 @@ class Addresses:
         if self._state.configurations.name_of(node_id) is None:
             return  # it is not a member
         record = self._state.store.member
-        known = record.pins.acknowledged.get(node_id)
-        if known is not None and known.index >= acknowledged.index:
+        previous = record.pins.acknowledged.get(node_id)
+        if previous is not None and previous.index >= acknowledged.index:
             return
         record.set_acknowledged(node_id, acknowledged)
         if node_id not in record.pins.addresses:
@@ -128,8 +128,8 @@ class Addresses:
             return
         self.tick()  # brings `peer.stored` up to date
         node_id = peer.process.node_id
-        known = state.store.member.pins.acknowledged.get(node_id)
-        knows_more_already = known is not None and known.index > peer.stored
+        previous = state.store.member.pins.acknowledged.get(node_id)
+        knows_more_already = previous is not None and previous.index > peer.stored
         if peer.stored > 0 and not knows_more_already:
             acknowledged = Acknowledged(peer.stored, state.address_of(peer.address))
             state.store.member.set_acknowledged(node_id, acknowledged)

@@ -76,25 +76,25 @@ class DigestComparison:
         """On a leader, the members whose digest differs from the leader's. On a follower, the leader if its digest
         differs from this node's."""
         self._comparisons: dict[int, _Comparison] = {}  # by index
-        self._same_at = 0  # the last index at which this node's digest was correct
+        self._last_matching_index = 0  # the last index at which this node's digest was correct
         # Follower:
         self.answer: DigestAt | None = None
         """The digest to send with the next `AppendReply`, if there is a new one."""
         # Leader:
         self.latest: DigestAt | None = None
         """The leader's own digest in the most recent comparison."""
-        self._next = -inf  # when the next comparison is due
-        self._quick_at = -inf  # when the digest was last cheap to compute
-        self._asked: dict[Peer, tuple[int, float]] = {}  # (index, time) of the last request to each peer
+        self._next_comparison_at = -inf  # when the next comparison is due
+        self._last_quick_at = -inf  # when the digest was last cheap to compute
+        self._last_requests: dict[Peer, tuple[int, float]] = {}  # (index, time) of the last request to each peer
 
     def reset(self) -> None:
         """Forget the other members' digests, because this node has become leader or has stepped down."""
         self._comparisons.clear()
-        self._asked.clear()
+        self._last_requests.clear()
         self.latest = None
         self.wanted = None
         self.answer = None
-        self._next = -inf
+        self._next_comparison_at = -inf
         self.differing = frozenset()
 
     # -- leader -------------------------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class DigestComparison:
             return
         now = state.clock()
         if not self._is_slow():
-            self._quick_at = now
+            self._last_quick_at = now
         if self._is_due(now):
             self._begin_comparison(now)
         if self.differing:
@@ -117,25 +117,25 @@ class DigestComparison:
     def _is_due(self, now: float) -> bool:
         """Leader: whether to begin a comparison now. While computing the digest would delay writes, the comparison is
         put off, but for no more than `DELAY` seconds (rule 1)."""
-        if now < self._next:
+        if now < self._next_comparison_at:
             return False
         if self.latest is not None and self._state.last_applied <= self.latest.index:
             return False  # nothing has changed since the last one
-        is_quick = self._quick_at == now  # `tick` has just set it, unless the digest is slow
-        has_waited_enough = now >= self._quick_at + DELAY
+        is_quick = self._last_quick_at == now  # `tick` has just set it, unless the digest is slow
+        has_waited_enough = now >= self._last_quick_at + DELAY
         return is_quick or has_waited_enough
 
     def _begin_comparison(self, now: float) -> None:
         """Leader: compute this node's digest at the last applied index, and have every peer asked for its own."""
         state = self._state
-        self._next = now + INTERVAL
-        mine = DigestAt(state.last_applied, self._digest())
-        self.latest = mine
+        self._next_comparison_at = now + INTERVAL
+        own_digest = DigestAt(state.last_applied, self._digest())
+        self.latest = own_digest
         for peer in state.peers.values():
             # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later entries,
             # it can't compute the digest at this index any more.
             peer.progress.sent_at = -inf
-        self._record(mine.index, state.address, mine.digest)
+        self._record(own_digest.index, state.address, own_digest.digest)
 
     def _log_difference(self, now: float) -> None:
         """Log the oldest comparison in which no majority agrees, once it is `WARN_AFTER` seconds old (rule 4)."""
@@ -146,7 +146,7 @@ class DigestComparison:
         comparison = self._comparisons[index]
         if now - comparison.began <= WARN_AFTER:
             return
-        listing = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
+        listing = ", ".join(f"{address} has {digest.hex()}" for address, digest in sorted(comparison.digests.items()))
         self._state.warn(
             "digests",
             f"the members differ at entry {index} of the log, and no majority of the voters agrees: {listing}. It is "
@@ -164,11 +164,11 @@ class DigestComparison:
         if peer.digest is not None and peer.digest.index >= latest.index:
             return None  # the peer has answered
         now = self._state.clock()
-        asked_index, asked_at = self._asked.get(peer, (0, 0.0))
+        asked_index, asked_at = self._last_requests.get(peer, (0, 0.0))
         was_just_asked = asked_index == latest.index and now - asked_at < INTERVAL
         if was_just_asked:
             return None  # its answer may still come
-        self._asked[peer] = (latest.index, now)
+        self._last_requests[peer] = (latest.index, now)
         return latest
 
     def verdict(self, peer: Peer) -> DigestAt | None:
@@ -211,32 +211,32 @@ class DigestComparison:
         """Stop this node if the majority has another digest (rule 2). Otherwise note whether its digest is confirmed at
         `index`, and which members differ from it."""
         state = self._state
-        mine = comparison.digests[state.address]
+        own_digest = comparison.digests[state.address]
         comparison.find_agreed(state.members)
-        if comparison.agreed is not None and comparison.agreed != mine:
-            self._stop(index, mine, comparison.agreed)
-        if self._is_confirmed(mine, comparison):
-            self._same_at = max(self._same_at, index)
-        self._note_differing(index, mine, comparison)
+        if comparison.agreed is not None and comparison.agreed != own_digest:
+            self._stop(index, own_digest, comparison.agreed)
+        if self._is_confirmed(own_digest, comparison):
+            self._last_matching_index = max(self._last_matching_index, index)
+        self._note_differing(index, own_digest, comparison)
 
-    def _is_confirmed(self, mine: bytes, comparison: _Comparison) -> bool:
+    def _is_confirmed(self, own_digest: bytes, comparison: _Comparison) -> bool:
         """Whether the majority or the leader has the same digest as this node."""
-        if comparison.agreed == mine:
+        if comparison.agreed == own_digest:
             return True
         leader = self._state.leading_peer
-        return leader is not None and comparison.digests.get(leader.address) == mine
+        return leader is not None and comparison.digests.get(leader.address) == own_digest
 
-    def _note_differing(self, index: int, mine: bytes, comparison: _Comparison) -> None:
+    def _note_differing(self, index: int, own_digest: bytes, comparison: _Comparison) -> None:
         """Update `differing`. If the majority has this node's digest, also log each member that has another one."""
-        for who, digest in comparison.digests.items():
-            if digest == mine:
-                self.differing -= {who}
+        for address, digest in comparison.digests.items():
+            if digest == own_digest:
+                self.differing -= {address}
                 continue
-            self.differing |= {who}
-            if comparison.agreed == mine:
+            self.differing |= {address}
+            if comparison.agreed == own_digest:
                 self._state.warn(
-                    f"the digest of {who}",
-                    f"{who} has diverged: its state at entry {index} of the log is not that of the majority, so it "
+                    f"the digest of {address}",
+                    f"{address} has diverged: its state at entry {index} of the log is not that of the majority, so it "
                     "will stop. Keep its directory, which may have the only copy of some writes, and see its log",
                     logging.ERROR,
                 )
@@ -265,26 +265,26 @@ class DigestComparison:
 
     def _check_against(self, agreed: DigestAt) -> None:
         """Follower: stop if this node had another digest than the majority (rule 2)."""
-        mine = self._own_digest(agreed.index)
-        if mine is not None and mine != agreed.digest:
-            self._stop(agreed.index, mine, agreed.digest)
+        own_digest = self._own_digest(agreed.index)
+        if own_digest is not None and own_digest != agreed.digest:
+            self._stop(agreed.index, own_digest, agreed.digest)
 
-    def _on_asked(self, leader: str, asked: DigestAt) -> None:
+    def _on_asked(self, leader: str, request: DigestAt) -> None:
         """Follower: record the leader's digest, and answer with this node's own at the same index (rule 1). If this
         node has not applied that entry yet, set `wanted`, so that the engine has the digest computed when it does."""
-        applied = self._state.last_applied
+        last_applied = self._state.last_applied
         self.differing &= {leader}  # forget any earlier leader
-        self._record(asked.index, leader, asked.digest)
-        mine = self._own_digest(asked.index)
-        if mine is not None:
-            self.answer = DigestAt(asked.index, mine)  # the leader has asked again
+        self._record(request.index, leader, request.digest)
+        own_digest = self._own_digest(request.index)
+        if own_digest is not None:
+            self.answer = DigestAt(request.index, own_digest)  # the leader has asked again
             return
-        if asked.index < applied:
+        if request.index < last_applied:
             return  # too late: the state at that index is gone
         if self.wanted is not None:
             return  # an earlier request comes first
-        self.wanted = asked.index
-        if asked.index == applied:
+        self.wanted = request.index
+        if request.index == last_applied:
             self.make_wanted_digest()
 
     def make_wanted_digest(self) -> None:
@@ -298,12 +298,12 @@ class DigestComparison:
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
-    def _stop(self, index: int, mine: bytes, right: bytes) -> None:
+    def _stop(self, index: int, own_digest: bytes, agreed_digest: bytes) -> None:
         """Stop this node for good, because its digest at `index` is not the majority's. Raises `StorageError`."""
         finding = (
-            f"its state at entry {index} of the log is not that of the majority (digest {mine.hex()} instead of "
-            f"{right.hex()})"
+            f"its state at entry {index} of the log is not that of the majority (digest {own_digest.hex()} instead of "
+            f"{agreed_digest.hex()})"
         )
-        if self._same_at:
-            finding += f". It still matched at entry {self._same_at}"
+        if self._last_matching_index:
+            finding += f". It still matched at entry {self._last_matching_index}"
         stop_diverged(self._state, finding)

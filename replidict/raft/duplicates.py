@@ -121,9 +121,9 @@ class Duplicates:
         Leaves out connections to a node with another id than `node_id`, such as an earlier holder of the name."""
         state = self._state
         links = {}
-        for other in state.peers.values():
-            if other.report is not None and peer.address in other.report.links:
-                links[other.address] = other.report.links[peer.address]
+        for reporter in state.peers.values():
+            if reporter.report is not None and peer.address in reporter.report.links:
+                links[reporter.address] = reporter.report.links[peer.address]
         if peer.connected:
             links[state.address] = Link(peer.process, peer.outlived)
         return {address: link for address, link in links.items() if link.process.node_id == node_id}
@@ -132,9 +132,9 @@ class Duplicates:
         """Return the ids of the other processes that have claimed to be this connected peer: those that another member
         is connected to, and those that any member has refused."""
         rivals = {link.process for link in links.values()}
-        for other in self._state.peers.values():
-            if other.report is not None:
-                rivals.update(other.report.refused.get(peer.address, ()))
+        for reporter in self._state.peers.values():
+            if reporter.report is not None:
+                rivals.update(reporter.report.refused.get(peer.address, ()))
         rivals.discard(peer.process)
         # A process that this node has refused is a rival even if it has the same process id as the connected one,
         # as the clone of a running machine does.

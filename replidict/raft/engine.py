@@ -298,7 +298,7 @@ class Engine:
         self.store.record(entry.term, changes)
         if index == digest_index:
             self.digest_comparison.make_wanted_digest()
-        self.read_index.note_time()  # the copy is more recent now
+        self.read_index.note_time()  # updates how recent this copy is, for reads with a limit on staleness
         if changes.system_rows:
             self.listener.on_changes(changes)
         members = state.configurations.applied(index)
@@ -398,7 +398,8 @@ class Engine:
         return self.roster.lineage()
 
     def has_missed_changes(self, theirs: msg.Lineage) -> bool:
-        """Whether the node with the lineage `theirs` has a newer list of this cluster's members than this node.
+        """Whether another node has a newer list of this cluster's members than this node. `theirs` describes that
+        node's history: the random id of its cluster (its *origin*), and the index of its list.
 
         If so, and it is at another member's address, it may have replaced that member while this node was away. But it
         may also be a founder that has lost its disk and created a second cluster. So it must have the same origin as
@@ -411,11 +412,12 @@ class Engine:
         return theirs.origin == own.origin or has_only_joined
 
     def may_be_foreign(self, theirs: msg.Lineage) -> bool:
-        """Whether the node with the lineage `theirs` may belong to a second cluster, which founders have created after
-        losing their disks.
+        """Whether the node whose history `theirs` describes may belong to a second cluster, which founders have created
+        after losing their disks.
 
-        That includes a node that has joined and has no origin yet. Only the rosters are compared if the node sends no
-        lineage (before 0.8.0), or while this node's origin may still change.
+        It may if the founders' node ids differ, or the clusters' random ids (*origins*) do. That includes a node that
+        has joined and has no origin yet. The origins are not compared if the node sends none (before 0.8.0), or while
+        this node's may still change.
         """
         if self.roster.is_foreign(theirs):
             return True
@@ -469,7 +471,8 @@ class Engine:
         self.needs_full_step = True
         self.links.changed = True
         peer.on_connected()
-        self.outbox.send(peer, self._announcement())  # first, because the roster decides whether the peer reads on
+        # Send the members first: the peer disconnects if the founders' ids in that message differ from its own.
+        self.outbox.send(peer, self._announcement())
         if self.state.is_leader:
             # Let the peer know its leader at once: the first entries or snapshot chunks may take long to arrive.
             self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
@@ -624,7 +627,7 @@ class Engine:
         members = self.state.members
         is_only_founder = members.index == 0 and members.voters == {self.address}
         uses_discover = members.autopilot is not None  # then an address may pass from one node to another
-        if is_only_founder and not uses_discover:  # it is a majority by itself, so it can't stand aside
+        if is_only_founder and not uses_discover:  # a majority by itself: it would lead a second cluster
             self._stop_as_second_cluster(witness)
         self.roster.on_identity_conflict(witness, theirs)
 

@@ -83,17 +83,17 @@ class FailureTolerance:
         if this node has no connection to a leader."""
         state = self._state
         leader = state.leading_peer
-        counted = state.failure_tolerance
+        leaders_count = state.failure_tolerance
         if leader is None:
             return 0
         report = leader.report
         if report is None:
             return 0
-        connected = {leader.address, *report.links}
-        at_most = tolerated(state.members.voters, connected, self._links.down())
-        if counted is None:
-            return at_most  # the leader has sent no count
-        return min(counted, at_most)
+        connected_to_leader = {leader.address, *report.links}
+        upper_bound = tolerated(state.members.voters, connected_to_leader, self._links.down())
+        if leaders_count is None:
+            return upper_bound  # the leader has sent no count
+        return min(leaders_count, upper_bound)
 
     def _is_healthy(self, peer: Peer) -> bool:
         """Whether a peer could help to commit the next write (rule 2)."""
@@ -112,15 +112,15 @@ def tolerated(voters: frozenset[str], healthy: set[str], down: Mapping[str, Coll
     to a majority and could lead (rule 3). `down` maps each member to the members to which it has no connection."""
     healthy_voters = voters & healthy
     majority = len(voters) // 2 + 1
-    reaches = []  # how many healthy voters each one is connected to, including itself
+    link_counts = []  # how many healthy voters each one is connected to, including itself
     for voter in healthy_voters:
         reachable = healthy_voters.difference(down.get(voter, ()))
-        reaches.append(len(reachable))
-    reaches.sort(reverse=True)
-    # At worst, the best connected voters are lost first. After `lost` of them, the best one left is `reaches[lost]`,
-    # and each voter that was lost may be one of those that it reached.
+        link_counts.append(len(reachable))
+    link_counts.sort(reverse=True)
+    # At worst, the best connected voters are lost first. After `lost_count` of them, the best one left had
+    # `link_count` connections, and each voter that was lost may have been one of them.
     most_lost = 0
-    for lost, reach in enumerate(reaches):
-        if reach - lost >= majority:
-            most_lost = lost
+    for lost_count, link_count in enumerate(link_counts):
+        if link_count - lost_count >= majority:
+            most_lost = lost_count
     return most_lost

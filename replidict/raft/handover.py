@@ -118,15 +118,15 @@ def is_clearly_slower(delay: float, other: float) -> bool:
     return delay > 2 * other + MARGIN
 
 
-def _candidates(own: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
-    """Return the voters that may take over from a leader with the fitness `own`.
+def _candidates(own_fitness: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
+    """Return the voters that may take over from a leader with the fitness `own_fitness`.
 
     A tie-breaker (priority 0) should not lead. So it is a candidate only if the leader and all others are tie-breakers.
     """
-    regular = {address: each for address, each in others.items() if each.priority != 0}
-    if not regular and own.priority == 0:
+    regular_voters = {address: each for address, each in others.items() if each.priority != 0}
+    if not regular_voters and own_fitness.priority == 0:
         return others
-    return regular
+    return regular_voters
 
 
 def _fittest(candidates: Mapping[str, Fitness]) -> str:
@@ -142,32 +142,34 @@ def _fittest(candidates: Mapping[str, Fitness]) -> str:
     return max(sorted(fast), key=rank)
 
 
-def choose(own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
+def choose(own_fitness: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
     """Return which of the `others` would be a better leader than this node at this moment, and why. None if there is
     none. Only the fittest of the voters that are connected to the most members is compared with this node."""
-    candidates = _candidates(own, others)
+    candidates = _candidates(own_fitness, others)
     if not candidates:
         return None
     most_links = max(each.links for each in candidates.values())
     best_linked = {address: each for address, each in candidates.items() if each.links == most_links}
     address = _fittest(best_linked)
     best = candidates[address]
-    if own.priority == 0 and best.priority != 0:
+    if own_fitness.priority == 0 and best.priority != 0:
         return Choice(address, Reason.TIE_BREAKER)
-    if best.links > own.links:
+    if best.links > own_fitness.links:
         return Choice(address, Reason.REACH)
-    if is_clearly_slower(own.delay, best.delay):
+    if is_clearly_slower(own_fitness.delay, best.delay):
         return Choice(address, Reason.SLOW)
     # A successor that is almost too slow might hand leadership back at once. So it must have some speed to spare.
-    is_fast_enough = not is_clearly_slower(HEADROOM * best.delay, own.delay)
-    if best.priority > own.priority and is_fast_enough:
+    is_fast_enough = not is_clearly_slower(HEADROOM * best.delay, own_fitness.delay)
+    if best.priority > own_fitness.priority and is_fast_enough:
         return Choice(address, Reason.PRIORITY)
     return None
 
 
-def _choose_for_links(own: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str]) -> Choice | None:
+def _choose_for_links(
+    own_fitness: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str]
+) -> Choice | None:
     """Return the fittest of the voters that have proved to have faster links, or None if there is none (rule 6)."""
-    candidates = _candidates(own, others)
+    candidates = _candidates(own_fitness, others)
     faster = {address: each for address, each in candidates.items() if address in better_linked}
     if not faster:
         return None
@@ -237,18 +239,23 @@ class HandoverJudge:
         self._retry_at = -inf
 
     def decide(
-        self, now: float, own: Fitness, others: Mapping[str, Fitness], better_linked: Collection[str], gil_wait: float
+        self,
+        now: float,
+        own_fitness: Fitness,
+        others: Mapping[str, Fitness],
+        better_linked: Collection[str],
+        gil_wait: float,
     ) -> Choice | None:
         """Return the transfer to begin now, or None. Call this every `CHECK_EVERY` seconds.
 
-        `own` is the leader's fitness, and `gil_wait` how long it waits for the GIL. `others` are the voters that may be
-        chosen, and `better_linked` those that have proved to have faster links.
+        `own_fitness` is the leader's fitness, and `gil_wait` how long it waits for the GIL. `others` are the voters
+        that may be chosen, and `better_linked` those that have proved to have faster links.
         """
         may_begin = now >= self._retry_at  # after a transfer that failed, the next one has to wait
-        choice = _choose_for_links(own, others, better_linked)
+        choice = _choose_for_links(own_fitness, others, better_linked)
         if choice is not None and may_begin:
             return choice  # `SlowLinks` has already waited for this reason to last
-        choice = self._steady_choice(now, own, others)
+        choice = self._steady_choice(now, own_fitness, others)
         if choice is None or not may_begin:
             return None
         if choice.reason is not Reason.SLOW:
@@ -258,10 +265,10 @@ class HandoverJudge:
             return None  # a closer look has not confirmed that this node is slow
         return choice._replace(details=why)
 
-    def _steady_choice(self, now: float, own: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
+    def _steady_choice(self, now: float, own_fitness: Fitness, others: Mapping[str, Fitness]) -> Choice | None:
         """Look for a better leader, and keep track of how long the reason for it has held. Returns the choice once that
         is long enough (rule 3), and None until then."""
-        choice = choose(own, others)
+        choice = choose(own_fitness, others)
         if choice is None:
             self.forget_reason()
             return None
@@ -280,8 +287,8 @@ class HandoverJudge:
         else:
             self._steady_at = now + STEADY
 
-    def _why_slow(self, other: Fitness, gil_wait: float) -> str | None:
-        """Return, for the log, what makes this node slower than `other`: the GIL or its disk.
+    def _why_slow(self, successor: Fitness, gil_wait: float) -> str | None:
+        """Return, for the log, what makes this node slower than `successor`: the GIL or its disk.
 
         Returns None if the disk may not be slow after all, because the commits that took long are old, or were merely
         large (rule 3).
@@ -294,7 +301,7 @@ class HandoverJudge:
         if not has_fresh_measurement:
             return None  # the disk may have recovered since the last commit
         seconds_per_small_commit = commits.latest / commits.batching
-        if is_clearly_slower(seconds_per_small_commit, other.delay):
+        if is_clearly_slower(seconds_per_small_commit, successor.delay):
             return f"its disk takes {commits.median * 1e3:.0f} ms to sync a write"
         return None
 
@@ -379,10 +386,10 @@ class Handover:
         self._check_at = now + CHECK_EVERY
         if now >= self._rest_until + FORGET_AFTER:
             self._handovers = 0  # none of them is recent any more
-        own = self._fitness(now)
-        state.fitness = own
+        own_fitness = self._fitness(now)
+        state.fitness = own_fitness
         if self._may_hand_over():
-            self._consider_transfer(own, now)
+            self._consider_transfer(own_fitness, now)
         else:
             self._judge.forget_reason()
         self._previous_commit_index = state.commit_index
@@ -446,23 +453,23 @@ class Handover:
             handovers=self._handovers,
         )
 
-    def _consider_transfer(self, own: Fitness, now: float) -> None:
+    def _consider_transfer(self, own_fitness: Fitness, now: float) -> None:
         """Leader: check the links, ask the judge whether another voter should lead, and if so, begin the transfer."""
         better_linked = self._slow_links.check(now)
-        others = {
+        candidates = {
             peer.address: peer.fitness
             for peer in self._state.peers.values()
-            if peer.fitness is not None and self._may_be_chosen(peer, peer.fitness, own, now)
+            if peer.fitness is not None and self._may_be_chosen(peer, peer.fitness, own_fitness, now)
         }
-        choice = self._judge.decide(now, own, others, better_linked, self._gil_wait())
+        choice = self._judge.decide(now, own_fitness, candidates, better_linked, self._gil_wait())
         if choice is None:
             return
         if choice.reason is Reason.SLOW_LINKS:
-            waited = self._slow_links.majority_wait
-            details = f"a majority takes {waited:.2f} s to answer"
+            majority_wait = self._slow_links.majority_wait
+            details = f"a majority takes {majority_wait:.2f} s to answer"
             self._begin(choice._replace(details=details), now)
             # The transfer's own messages cross the slow links, too, so the usual deadline would be too short.
-            self._transfer.extend(min(TRANSFER_TRIPS * waited, RETRY_AFTER))
+            self._transfer.extend(min(TRANSFER_TRIPS * majority_wait, RETRY_AFTER))
         else:
             self._begin(choice, now)
 
@@ -480,7 +487,7 @@ class Handover:
             level, "%s: hands leadership over to %s, because %s", state.own_address, state.address_of(address), why
         )
 
-    def _may_be_chosen(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:
+    def _may_be_chosen(self, peer: Peer, fitness: Fitness, own_fitness: Fitness, now: float) -> bool:
         """Whether a peer is fit to take over from this leader (rules 1 and 6). `fitness` is the peer's."""
         state = self._state
         if peer.address not in state.members.voters or not fitness.willing:
@@ -490,8 +497,8 @@ class Handover:
         may_have_diverged = peer.address in self._digest_comparison.differing
         if not answers or not keeps_up or peer.disk_full or may_have_diverged:
             return False
-        if fitness.links < own.links:
+        if fitness.links < own_fitness.links:
             return False  # it is connected to fewer members than this node
-        if own.priority == 0:
+        if own_fitness.priority == 0:
             return True  # even a voter on a slow link is a better leader than a tie-breaker
         return not self._slow_links.is_late(peer)

@@ -206,7 +206,7 @@ class InstallSnapshot:
         creating it has failed, retry later. Raises `StorageError` if this node's own database is damaged."""
         try:
             self._current = made.result()
-            self._checked = self._suspect  # `_make` had the rows checked only if they were suspect
+            self._checked = self._suspect  # its rows were checked only if a follower had discarded the last one
             self._suspect = False
             self._state.store.wanted_after[SNAPSHOT] = self._current.index
             self._file = self._current.path.open("rb")

@@ -46,13 +46,13 @@ class Links:
         peer.report = message
         self.changed = True
         for address, closed_process_id in message.closing.items():
-            other = self._state.peers.get(address)
-            if other is None:
+            closing_peer = self._state.peers.get(address)
+            if closing_peer is None:
                 continue
-            known_id = other.process.process_id  # empty if this node has never been connected to that member
+            known_id = closing_peer.process.process_id  # empty if this node has never been connected to that member
             may_have_restarted = known_id not in ("", closed_process_id)
             if not may_have_restarted:
-                other.closing = True
+                closing_peer.closing = True
 
     def tick(self) -> None:
         """If this node's report may have changed, send it to each connected peer that has another version (rule 1)."""
@@ -91,10 +91,10 @@ class Links:
         Releases before 0.7.0 don't know `level_holds`. So the report also says, in the older field `level_hold`, why
         this node keeps the cluster from rising to the peer's feature level, if it does.
         """
-        hold = ""
+        hold_reason = ""
         if peer.release is not None:
-            hold = self.level_holds.get(peer.release.level, "")
-        if self._outbox.send(peer, replace(report, level_hold=hold)):
+            hold_reason = self.level_holds.get(peer.release.level, "")
+        if self._outbox.send(peer, replace(report, level_hold=hold_reason)):
             peer.report_sent = report
         else:
             self.changed = True  # try again in the next step

@@ -323,7 +323,7 @@ class Replication:
                 state.address_of(peer.address),
                 progress.match_index,
             )
-            progress.match_index = 0
+            progress.match_index = 0  # its earlier acknowledgements no longer count
         resend_from = min(progress.next_index, message.match_index + 1)
         first_unacknowledged = progress.match_index + 1
         progress.probe(max(resend_from, first_unacknowledged))

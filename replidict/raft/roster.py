@@ -50,7 +50,7 @@ class Roster:
         self._elections = elections
         self._transport = transport
         self._announcement = announcement
-        self._met_at: dict[str, float] = {}  # when another history last answered, by name; replaced, never changed
+        self._other_history_seen_at: dict[str, float] = {}  # by name; replaced, never changed in place
 
     @property
     def node_ids(self) -> dict[str, str]:
@@ -66,7 +66,7 @@ class Roster:
     def other_histories(self) -> list[str]:
         """Return the names of the nodes that are known to have another history. Thread-safe."""
         since = self._state.clock() - REPORTED_FOR
-        names = {name for name, met_at in self._met_at.items() if met_at > since}
+        names = {name for name, met_at in self._other_history_seen_at.items() if met_at > since}
         if self._state.log.last_index:
             names.update(self.witnesses)
         return sorted(names)
@@ -78,8 +78,8 @@ class Roster:
         state = self._state
         if not state.term or not state.peers:
             return
-        present = {name: peer.process.node_id for name, peer in state.peers.items() if peer.connected}
-        founders = {name: node_id for name, node_id in present.items() if not state.configurations.identity(name)}
+        connected_ids = {name: peer.process.node_id for name, peer in state.peers.items() if peer.connected}
+        founders = {name: node_id for name, node_id in connected_ids.items() if not state.configurations.identity(name)}
         self._member.set_first_seen(founders)
         if state.is_leader:
             self._enter_as_leader(founders)
@@ -88,24 +88,25 @@ class Roster:
         state = self._state
         if not state.configurations.identity(state.address):
             founders = {**founders, state.address: self._member.identity.node_id}
-        self._enter(founders)
+        self._add_entries(founders)
 
     def on_members_are(self, peer: Peer, message: MembersAre) -> bool:
         """Handle the list of members with which a connection begins, or a later one. Merge its roster (rule 2), or
         disconnect the peer. Returns whether the peer stays connected."""
-        self._dismiss(peer.address)  # it has accepted this node
+        self._dismiss(peer.address)  # it has accepted this node, so it is no reason to stand aside any more
         if self.witnesses or self._contradicts(_checksums(message.roster)):
             self._disconnect(peer)
             return False
-        self._enter(message.roster)
+        self._add_entries(message.roster)
         return True
 
-    def _enter(self, node_ids: Mapping[str, str]) -> None:
-        """Add the entries that the roster lacks, and tell the peers."""
-        added = {name: node_id for name, node_id in node_ids.items() if name not in self.node_ids}
-        if not added:
+    def _add_entries(self, node_ids: Mapping[str, str]) -> None:
+        """Add the founders' ids that the roster lacks, and send the new roster to the peers. Disconnect a peer whose id
+        now differs from the one that this node knows for its name."""
+        new_entries = {name: node_id for name, node_id in node_ids.items() if name not in self.node_ids}
+        if not new_entries:
             return
-        self._member.set_roster_entries(added)
+        self._member.set_roster_entries(new_entries)
         announcement = self._announcement()
         for peer in self._connected():
             is_stranger = self._is_stranger(peer.address, peer.process.node_id)
@@ -130,12 +131,12 @@ class Roster:
         return self._contradicts(theirs.roster) or (origins_are_comparable and self._has_other_origin(theirs))
 
     def _contradicts(self, theirs: Mapping[int, int]) -> bool:
-        own = _checksums(self.node_ids)
-        return any(own[name] != theirs[name] for name in own.keys() & theirs.keys())
+        own_checksums = _checksums(self.node_ids)
+        return any(own_checksums[name] != theirs[name] for name in own_checksums.keys() & theirs.keys())
 
     def _has_other_origin(self, theirs: Lineage) -> bool:
-        own = self.lineage().origin
-        return bool(own and theirs.origin) and own != theirs.origin
+        own_origin = self.lineage().origin
+        return bool(own_origin and theirs.origin) and own_origin != theirs.origin
 
     def _is_stranger(self, name: str, node_id: str) -> bool:
         """Whether this node knows another node under that name."""
@@ -148,8 +149,10 @@ class Roster:
             self._dismiss(name)  # it was emptied
         if self.is_foreign(theirs) or (is_stranger and self._has_other_origin(theirs)):
             self._report(name)
-        elif name in self._met_at:
-            self._met_at = {other: met_at for other, met_at in self._met_at.items() if other != name}
+        elif name in self._other_history_seen_at:
+            self._other_history_seen_at = {
+                other: met_at for other, met_at in self._other_history_seen_at.items() if other != name
+            }
 
     def refusal(self, name: str, theirs: Lineage, is_last_check: bool) -> str | None:
         """Return why a member is refused, or None if it is accepted.
@@ -162,18 +165,23 @@ class Roster:
             why = f"{name} and {address} have different histories. Keep both directories, and see their logs"
             return why if is_last_check else None
         if self.witnesses and name not in self.witnesses:
-            return f"{address} stands aside, because {self.witnesses[0]} knows another node at its address: see its log"
+            witness = self.witnesses[0]
+            return f"{address} refuses connections, because {witness} knows another node at that address: see its log"
         return None
 
     def _report(self, name: str) -> None:
-        self._met_at = {**self._met_at, name: self._state.clock()}
+        self._other_history_seen_at = {**self._other_history_seen_at, name: self._state.clock()}
         self._state.warn(f"the history of {name}", two_histories(name), logging.ERROR)
 
     # -- standing aside -----------------------------------------------------------------------------------------------
 
     def on_identity_conflict(self, witness: str, theirs: Lineage) -> None:
-        """Handle a report from `witness` that it knows another node at this address. If this node is a founder, it may
-        have to stand aside (rule 4). The witness has the expected node id, or this node would have refused it."""
+        """Handle a report from the member `witness` that it knows another node at this address.
+
+        If this node is a founder, it may have lost its disk, and could start a second cluster. So it *stands aside*: it
+        connects to nobody until the witness accepts it or is emptied (rule 4). The witness has the expected node id, or
+        this node would have refused it.
+        """
         state = self._state
         has_other_history = self.is_foreign(theirs) or self._has_other_origin(theirs)
         if has_other_history:

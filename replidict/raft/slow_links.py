@@ -110,7 +110,7 @@ class SlowLinks:
         Returns the voters that should take over: those that have passed a test, once the slowdown has lasted.
         """
         for peer in self._state.peers.values():
-            self._watch(peer, now)
+            self._measure_round_trip(peer, now)
         self.majority_wait = self._rounds.waited(now)
         if self.majority_wait <= self._late_after:
             return set()
@@ -144,7 +144,7 @@ class SlowLinks:
         fastest = min(trips.values())
         return trips[peer.address] > FASTER * fastest
 
-    def _watch(self, peer: Peer, now: float) -> None:
+    def _measure_round_trip(self, peer: Peer, now: float) -> None:
         """Keep measuring a peer's round trips, and track its periods of late answers. A period ends when no answer has
         been late for `CALM` seconds."""
         trip = peer.round_trip
@@ -185,9 +185,9 @@ class SlowLinks:
             in_flight = slowdown.most_in_flight[peer.address]
             size = min(in_flight, SPEED_TEST_BYTES)
             time_for_all_bytes = self.majority_wait / FASTER
-            within = time_for_all_bytes * size / in_flight  # a smaller test gets less time, in proportion
+            time_limit = time_for_all_bytes * size / in_flight  # a smaller test gets less time, in proportion
             on_reply = partial(self._on_tried, slowdown, peer.address)
-            self._outbox.ask(peer, TryLinks, on_reply, size, within)
+            self._outbox.ask(peer, TryLinks, on_reply, size, time_limit)
 
     def _on_tried(self, slowdown: _Slowdown, address: str, reply: LinksTried | None) -> None:
         """Record the result of a voter's test. A lost request counts as a failure."""
@@ -199,8 +199,8 @@ class SlowLinks:
     def _other_voters(self) -> list[Peer]:
         """Return the connected voters, except for the leader."""
         state = self._state
-        wanted = state.members.voters - {state.leader}
-        return [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
+        voters = state.members.voters - {state.leader}
+        return [peer for peer in state.peers.values() if peer.connected and peer.address in voters]
 
     # -- the other voters ---------------------------------------------------------------------------------------------
 
@@ -234,25 +234,25 @@ class SlowLinks:
         state = self._state
         # A test writes nothing, but a leader would have to. So the time of a commit is deducted.
         deadline = state.clock() + request.within - self._slowest_commit()
-        reached = {state.address}
-        awaited: set[str] = set()
+        answered_in_time = {state.address}
+        unanswered: set[str] = set()
 
         def on_reply(address: str, reply: MembersReply | None) -> None:
-            if address not in awaited:  # the round has already been decided
+            if address not in unanswered:  # the round has already been decided
                 return
-            awaited.remove(address)
+            unanswered.remove(address)
             if reply is not None and state.clock() <= deadline:
-                reached.add(address)
-            if state.members.is_majority(reached):
-                awaited.clear()
+                answered_in_time.add(address)
+            if state.members.is_majority(answered_in_time):
+                unanswered.clear()
                 report(True)
-            elif not awaited:
+            elif not unanswered:
                 report(False)
 
         # A `MembersRequest` with padding serves as the load, because every node answers it.
         padding = bytes(request.size)
         for peer in self._other_voters():
             if self._outbox.ask(peer, MembersRequest, partial(on_reply, peer.address), padding):
-                awaited.add(peer.address)
-        if not awaited:
+                unanswered.add(peer.address)
+        if not unanswered:
             report(False)

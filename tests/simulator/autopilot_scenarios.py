@@ -447,7 +447,7 @@ def a_newcomer_claims_an_address(cluster: Cluster) -> None:
     wanted = AddMember(member.address, True, cluster.new_identity(), 3)
     member.crash()
     verdict, why = ask_to_join(cluster, wanted, 8)
-    expect(cluster, verdict == "later" and "once it can reach this node" in why, why)
+    expect(cluster, verdict == "later" and "once it can connect to this node" in why, why)
     wipe(cluster, member.address)
     verdict, why = ask_to_join(cluster, wanted, 8)
     expect(cluster, verdict == "later" and "reaches a different node" in why and members(cluster) == before, why)

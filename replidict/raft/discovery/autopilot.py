@@ -77,49 +77,52 @@ def next_silence(silence: float, is_alive: bool, elapsed: float) -> float:
     return silence + elapsed
 
 
-def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
+def silent_for(seconds: float, observations: Observations) -> frozenset[str]:
     """Return the members that have been silent for at least `seconds`, and for as long as reconnecting may take."""
     threshold = max(seconds, RECONNECT)
-    return frozenset(address for address, each in seen.items() if each.silence >= threshold)
+    return frozenset(address for address, each in observations.items() if each.silence >= threshold)
 
 
-def decide(members: MemberSet, seen: Observations, options: Options, leader: str, now: float) -> Decision | None:
+def decide(
+    members: MemberSet, observations: Observations, options: Options, leader: str, now: float
+) -> Decision | None:
     """Return the change that the leader should make next, or None.
 
     If several are due, the order is: record how the members were started, change `voter_count`, move a vote, and forget
-    a silent member. `seen` has every member, including the leader. `now` is the time on the leader's wall clock.
+    a silent member. `observations` has every member, including the leader. `now` is the time on the leader's wall
+    clock.
     """
-    lost = silent_for(options.replace_after, seen)
+    lost = silent_for(options.replace_after, observations)
     state = members.autopilot
     if state is None:  # the cluster doesn't use `discover` yet
-        return adopt(members, seen, lost)
+        return adopt(members, observations, lost)
     replace_after = max(options.replace_after, RECONNECT)
     return (
-        record_arguments(members, state, seen)
+        record_arguments(members, state, observations)
         or change_voter_count(members, state, lost)
-        or Votes(members, state.voter_count, seen, leader, replace_after, now).decide()
-        or forget(members, state, seen, silent_for(options.forget_after, seen))
+        or Votes(members, state.voter_count, observations, leader, replace_after, now).decide()
+        or forget(members, state, observations, silent_for(options.forget_after, observations))
     )
 
 
-def adopt(members: MemberSet, seen: Observations, lost: frozenset[str]) -> Decision | None:
+def adopt(members: MemberSet, observations: Observations, lost: frozenset[str]) -> Decision | None:
     """Return the change that turns `discover` on for the cluster, or None unless all voters were started with it.
 
     The voters in `lost` have no say. If the others were given different values of `voter_count`, the highest counts.
     """
-    counts = [seen[address].voter_count or 0 for address in members.voters - lost]
+    counts = [observations[address].voter_count or 0 for address in members.voters - lost]
     if 0 in counts:
         return None  # that voter doesn't use `discover`, or is not connected
     count = max(counts)
-    discovering = {address: each.voter_count for address, each in sorted(seen.items()) if each.voter_count}
-    wanted = replace(members, autopilot=AutopilotState(count, discovering))
-    return Decision(wanted, "voter_count", None, f"voter_count is {count}, because all voters use discover")
+    discovering = {address: each.voter_count for address, each in sorted(observations.items()) if each.voter_count}
+    new_members = replace(members, autopilot=AutopilotState(count, discovering))
+    return Decision(new_members, "voter_count", None, f"voter_count is {count}, because all voters use discover")
 
 
-def record_arguments(members: MemberSet, state: AutopilotState, seen: Observations) -> Decision | None:
+def record_arguments(members: MemberSet, state: AutopilotState, observations: Observations) -> Decision | None:
     """If a member was restarted with another `voter_count` or with `voter=False`, return the change that records this
     in the configuration, so that later leaders know it even if the member is down. Otherwise return None."""
-    for address, member in sorted(seen.items()):
+    for address, member in sorted(observations.items()):
         recorded_count = state.discovering.get(address, 0)
         if member.voter_count is not None and member.voter_count != recorded_count:
             return _record_voter_count(members, state, address, member.voter_count)
@@ -132,36 +135,38 @@ def record_arguments(members: MemberSet, state: AutopilotState, seen: Observatio
 def _record_voter_count(members: MemberSet, state: AutopilotState, address: str, voter_count: int) -> Decision:
     """Return the change that records a member's `voter_count`, which is 0 without `discover`. If no member uses
     `discover` after that, the change turns it off for the cluster (rule 6)."""
-    changed = state.with_member(address, voter_count)
-    if not changed.discovering:
+    new_state = state.with_member(address, voter_count)
+    if not new_state.discovering:
         return Decision(replace(members, autopilot=None))
-    return Decision(replace(members, autopilot=changed))
+    return Decision(replace(members, autopilot=new_state))
 
 
 def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozenset[str]) -> Decision | None:
     """Return the change of the cluster's `voter_count`, if all voters and all other members that use `discover` were
     started with the same new value. Otherwise return None. The members in `lost` have no say."""
-    with_a_say = (members.voters | state.discovering.keys()) - lost
-    counts = {state.discovering.get(address, 0) for address in with_a_say}
+    deciding_members = (members.voters | state.discovering.keys()) - lost
+    counts = {state.discovering.get(address, 0) for address in deciding_members}
     if len(counts) != 1:
         return None  # they disagree
     count = counts.pop()
     if count == 0 or count == state.voter_count:
         return None  # none of them uses `discover`, or nothing has changed
-    changed = msgspec.structs.replace(state, voter_count=count)
-    wanted = replace(members, autopilot=changed)
+    new_state = msgspec.structs.replace(state, voter_count=count)
+    new_members = replace(members, autopilot=new_state)
     reason = f"voter_count is {count} instead of {state.voter_count}, because all members were started with {count}"
-    return Decision(wanted, "voter_count", None, reason)
+    return Decision(new_members, "voter_count", None, reason)
 
 
-def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: frozenset[str]) -> Decision | None:
+def forget(
+    members: MemberSet, state: AutopilotState, observations: Observations, gone: frozenset[str]
+) -> Decision | None:
     """Return the change that forgets a member, or None. A member is forgotten if it is `gone`, has no vote and was
     started with `discover`: it is removed, but may come back (rule 4)."""
     forgettable = [address for address in gone & members.learners if _can_be_forgotten(members, state, address)]
     if not forgettable:
         return None
     address = min(forgettable)  # one at a time
-    reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
+    reason = f"{address} was forgotten, because it had been silent for {observations[address].silence:.0f} s"
     return Decision(_forgetting(members, state, address), "forgotten", address, reason)
 
 
@@ -176,8 +181,8 @@ def _forgetting(members: MemberSet, state: AutopilotState, address: str) -> Memb
     is_reader = address in members.readers
     record = Forgotten(address, members.node_ids[address], is_reader)
     forgotten = [*state.forgotten, record][-FORGOTTEN_MAX:]
-    changed = msgspec.structs.replace(state.without(address), forgotten=forgotten)
-    return replace(members.without(address), autopilot=changed)
+    new_state = msgspec.structs.replace(state.without(address), forgotten=forgotten)
+    return replace(members.without(address), autopilot=new_state)
 
 
 def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
@@ -192,14 +197,14 @@ def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | 
     readers = members.readers
     if record.reader:
         readers |= {address}
-    wanted = replace(
+    new_members = replace(
         members,
         learners=members.learners | {address},
         readers=readers,
         node_ids={**members.node_ids, address: node_id},
         autopilot=members.autopilot.with_member(address, voter_count),
     )
-    return Decision(wanted, "returned", address, f"{address} was added again, because it came back with its data")
+    return Decision(new_members, "returned", address, f"{address} was added again, because it came back with its data")
 
 
 def is_gone(is_connected: bool, silence: float) -> bool:
@@ -219,8 +224,8 @@ def replace_disk(members: MemberSet, address: str, node_id: str, reached: str, m
     cause = "because a node with an empty directory has taken over its address"
     state = members.autopilot
     if may_move and state is not None and _can_be_forgotten(members, state, address):
-        wanted = _forgetting(members, state, address)
-        return Decision(wanted, "replaced", address, f"{address} was forgotten, {cause}")
+        new_members = _forgetting(members, state, address)
+        return Decision(new_members, "replaced", address, f"{address} was forgotten, {cause}")
     return Decision(members.without(address), "replaced", address, f"{address} was removed, {cause}")
 
 
@@ -297,9 +302,9 @@ class Autopilot:
         self._leader_knows = False  # that this node is closing
         self._check_at = -inf
         self._observed_at = -inf
-        self._transfer_at = -inf
-        self._commits: deque[tuple[float, int]] = deque()  # (time, commit index) of the leader's recent checks
-        self._due = 0  # a member that lacks this entry does not keep up
+        self._last_transfer_at = -inf
+        self._commit_history: deque[tuple[float, int]] = deque()  # (time, commit index) of the leader's recent checks
+        self._required_index = 0  # a member that lacks this entry does not keep up
         self._callbacks: dict[str, _Callback] = {}
         self.logged = state.committed_members
         """The last configuration whose changes were logged, or the one with which this node was opened or admitted."""
@@ -350,16 +355,16 @@ class Autopilot:
         self._check_at = -inf
 
     def _note_commit_index(self, now: float) -> None:
-        """Update `_due`, the entry that a member must have stored to count as keeping up.
+        """Update `_required_index`, the entry that a member must have stored to count as keeping up.
 
         That is the commit index of `RECONNECT` seconds ago, or of one election timeout ago if that is longer. On a
         follower it is 0, because only the leader knows who has which entries.
         """
         state = self._state
-        commits = self._commits
+        commits = self._commit_history
         if not state.is_leader:
             commits.clear()
-            self._due = 0
+            self._required_index = 0
             return
         commits.append((now, state.commit_index))
         long_ago = now - max(RECONNECT, state.options.election_timeout)
@@ -367,7 +372,7 @@ class Autopilot:
             noted_at, commit_index = commits[0]
             if noted_at > long_ago:
                 return  # at the latest, this is true of the pair that was just appended
-            self._due = commit_index
+            self._required_index = commit_index
             commits.popleft()
 
     def _observe(self, now: float) -> None:
@@ -378,7 +383,7 @@ class Autopilot:
         replace_after = max(state.options.replace_after, RECONNECT)
         for peer in state.peers.values():
             is_alive = self._is_alive(peer)
-            keeps_up = peer.progress.match_index >= self._due
+            keeps_up = peer.progress.match_index >= self._required_index
             is_well = is_alive and keeps_up
             if is_gap(elapsed, state.options):
                 peer.silence = 0.0
@@ -411,12 +416,12 @@ class Autopilot:
         state = self._state
         up_to_date = self._reconfiguration.up_to_date()
         connected_voters = self._connected() & state.members.voters
-        seen = {state.address: self._own_observation()}
+        observations = {state.address: self._own_observation()}
         for address in state.members.all - {state.address}:
             peer = state.peers[address]
             other_voters = connected_voters - {address}
             reaches_other_voters = peer.report is not None and other_voters <= peer.report.links.keys()
-            seen[address] = Observation(
+            observations[address] = Observation(
                 silence=peer.silence,
                 up_to_date=address in up_to_date,
                 voter_count=peer.voter_count,
@@ -426,7 +431,7 @@ class Autopilot:
                 closing=peer.closing,
                 equipped=reaches_other_voters and not peer.disk_full,
             )
-        return seen
+        return observations
 
     def _own_observation(self) -> Observation:
         """Leader: return the observation of this node, which is always well and up to date."""
@@ -439,10 +444,10 @@ class Autopilot:
         """Leader: begin a transfer of leadership to one of `successors`. Does nothing if one is in progress, or began
         less than `pause` seconds ago, because each attempt holds up writes."""
         now = self._state.clock()
-        if self._transfer.target is not None or now < self._transfer_at + pause:
+        if self._transfer.target is not None or now < self._last_transfer_at + pause:
             return
         if self._transfer.begin_among(successors):
-            self._transfer_at = now
+            self._last_transfer_at = now
 
     def _carry_out(self, decision: Decision | None) -> bool:
         """Leader: append the decision's configuration, if a change is possible now. Returns whether it was appended.
@@ -461,14 +466,14 @@ class Autopilot:
 
     def _with_record(self, decision: Decision) -> MemberSet:
         """Return the decision's configuration, with the decision added to its list of recent changes."""
-        wanted = decision.members
-        if decision.action is None or wanted.autopilot is None:
-            return wanted  # the change is not worth listing, or the configuration has no such list
+        new_members = decision.members
+        if decision.action is None or new_members.autopilot is None:
+            return new_members  # the change is not worth listing, or the configuration has no such list
         index = self._state.log.last_index + 1  # where the configuration is about to be appended
         change = MemberChange(index, self._wall_clock(), decision.action, decision.address, decision.reason)
-        changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
-        autopilot = msgspec.structs.replace(wanted.autopilot, changes=changes)
-        return replace(wanted, autopilot=autopilot)
+        changes = [*new_members.autopilot.changes, change][-CHANGES_MAX:]
+        autopilot = msgspec.structs.replace(new_members.autopilot, changes=changes)
+        return replace(new_members, autopilot=autopilot)
 
     # -- closing ------------------------------------------------------------------------------------------------------
 
@@ -570,7 +575,7 @@ class Autopilot:
             decision = self._decide_after(callback, name, node_id)
             if decision is not None:
                 self._carry_out(decision)
-                return "removes that member first, for which a majority of the other voters must answer"
+                return "first removes that member, which needs an answer from a majority of the other voters"
         if callback.may_be_repeated(now):
             self._callbacks[address] = _Callback(node_id_at(address), now, callback.obstacle)
         return callback.obstacle
@@ -579,30 +584,30 @@ class Autopilot:
         """Return the change that takes out the member `name`, if the finished call has reached the new node. Otherwise
         return None, and leave the reason in `callback.obstacle`."""
         try:
-            reached = callback.call.result()
+            reached_id = callback.call.result()
         except ReplidictError as error:
-            callback.obstacle = f"replaces it once it can reach this node there: {error}"
+            callback.obstacle = f"will replace that member once it can connect to this node at that address: {error}"
             return None
         # The newcomer is told this only if `replace_disk` returns None.
         callback.obstacle = "reaches a different node than this one at that address"
         may_move = self._level() >= MOVING_LEVEL
-        return replace_disk(self._state.members, name, node_id, reached, may_move)
+        return replace_disk(self._state.members, name, node_id, reached_id, may_move)
 
     # -- logging ------------------------------------------------------------------------------------------------------
 
     def on_committed(self, members: MemberSet) -> None:
         """Handle a committed configuration: log its new automatic changes, notice if it has turned `discover` off, and
         look for the next change at once."""
-        before = self.logged
-        if members.index <= before.index:
+        previous_members = self.logged
+        if members.index <= previous_members.index:
             return  # it has been handled already
         self.logged = members
         self.check_soon()  # a vote moves in two changes, and the second should follow at once
-        if members.autopilot is None and before.autopilot is not None:
+        if members.autopilot is None and previous_members.autopilot is not None:
             self._on_discover_dropped()
         for change in members.changes:
-            if change.index > before.index:
-                level = logging.WARNING if _is_loss(change, before) else logging.INFO
+            if change.index > previous_members.index:
+                level = logging.WARNING if _is_loss(change, previous_members) else logging.INFO
                 logger.log(level, "%s: %s", self._state.own_address, self._state.with_addresses(change.reason))
 
     def _on_discover_dropped(self) -> None:

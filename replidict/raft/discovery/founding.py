@@ -101,14 +101,14 @@ class Newcomer:
         self._enter = enter
         self._new_cluster_id = new_cluster_id
         self._place = place
-        self._listed: list[str] = []
+        self._listed_addresses: list[str] = []
         self._lookup_error = "it has not returned yet"
         self._proposing = False
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
-        self._found_in: dict[str, int] = {}  # the round in which each address last answered
+        self._last_answer_round: dict[str, int] = {}  # the round in which each address last answered
         self._rounds = 0
-        self._joins = 0  # how often this node has asked to join
-        self._deferred = 0  # in how many rounds it has left the founding to others (rule 8)
+        self._join_attempts = 0  # how often this node has asked to join
+        self._deferred_rounds = 0  # in how many rounds it has left the founding to others (rule 8)
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
         self.in_conflict: list[str] = []
@@ -120,23 +120,23 @@ class Newcomer:
         """Return what this node tells other new nodes: who it is, which addresses it knows, and what it has promised
         and withdrawn."""
         promises = self._promises
-        known = set(self._listed)
+        known_addresses = set(self._listed_addresses)
         for founding in promises.given:
-            known.update(founding.founders)
+            known_addresses.update(founding.founders)
         # Proposals are numbered from 1. This node has withdrawn all of its own, except for one that is in progress.
-        withdrawn = promises.proposed
+        last_withdrawn = promises.proposed
         if self._proposing:
-            withdrawn -= 1
+            last_withdrawn -= 1
         return NodeReport(
             node_id=self._node_id,
             address=self._address,
             cluster_id="",  # it is not a member of any cluster
-            known=sorted(known),
+            known=sorted(known_addresses),
             lookup_error=self._lookup_error,
             voter=self._voter,
             voter_count=self._voter_count,
             promises=promises,
-            withdrawn=withdrawn,
+            withdrawn=last_withdrawn,
             zone=self._place.zone,
             leader_priority=self._place.priority,
         )
@@ -146,22 +146,22 @@ class Newcomer:
         possible. The report lists this node's promises, so it shows the proposer whether it has got one."""
         if founding is not None and founding not in self._promises.given:
             # A new proposal shows that its proposer has withdrawn all of its earlier ones.
-            self._release({founding.proposer: founding.number - 1})
+            self._drop_withdrawn_promises({founding.proposer: founding.number - 1})
             if may_promise(self.report(), founding):
-                self._store(given=[*self._promises.given, founding])
+                self._update_promises(given=[*self._promises.given, founding])
         return self.report()
 
-    def _store(self, **changes: Any) -> None:
+    def _update_promises(self, **changes: Any) -> None:
         """Change these fields of the promises, on disk first."""
         promises = replace(self._promises, **changes)
         if promises != self._promises:
             self._save(promises)
             self._promises = promises
 
-    def _release(self, withdrawn: Mapping[str, int]) -> None:
+    def _drop_withdrawn_promises(self, withdrawn: Mapping[str, int]) -> None:
         """Drop the promises to withdrawn foundings. `withdrawn` maps each proposer's id to the number of the last
         proposal that it has withdrawn."""
-        self._store(given=outstanding(self._promises.given, withdrawn))
+        self._update_promises(given=outstanding(self._promises.given, withdrawn))
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
@@ -172,12 +172,12 @@ class Newcomer:
         `listed` is what `discover=` stands for at the moment, and `lookup_error` says why that may be incomplete.
         `objection` returns what else a founding has to wait for, or None. A round must end before the next one begins.
         """
-        self._listed = listed
+        self._listed_addresses = listed
         self._lookup_error = lookup_error
         answers = yield from self._survey()
         reports = _reports_in(answers)
         withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
-        self._release(withdrawn)
+        self._drop_withdrawn_promises(withdrawn)
         self._note_clusters(answers)
         self._note_conflict()
         if self.in_conflict:
@@ -212,14 +212,14 @@ class Newcomer:
         for address, answer in answers.items():
             if isinstance(answer, NodeReport):
                 self._clusters[address] = answer.cluster_id
-                self._found_in[address] = self._rounds
-        for address, found_in in list(self._found_in.items()):
+                self._last_answer_round[address] = self._rounds
+        for address, answer_round in list(self._last_answer_round.items()):
             is_member = bool(self._clusters[address])
-            is_recent = self._rounds - found_in <= SILENT_ROUNDS
+            is_recent = self._rounds - answer_round <= SILENT_ROUNDS
             is_still_listed = address in answers
             if not (is_still_listed and is_member and is_recent):
                 del self._clusters[address]
-                del self._found_in[address]
+                del self._last_answer_round[address]
 
     def _note_conflict(self) -> None:
         """Update `in_conflict`. A node that has found several clusters joins none, and waits for help (rule 7)."""
@@ -252,17 +252,17 @@ class Newcomer:
     def _join(self, members: list[str]) -> Round:
         """Ask one member to admit this node, and enter the cluster if it does. Each attempt asks the next member,
         because one of them may be cut off."""
-        member = members[self._joins % len(members)]
-        self._store(joining=self._clusters[member])  # from now on, this node promises to no founding (rule 6)
+        member = members[self._join_attempts % len(members)]
+        self._update_promises(joining=self._clusters[member])  # from now on, this node promises to no founding (rule 6)
         waiting_for = f"the cluster of {member} to admit this node"
-        if self._joins == 0:  # later attempts keep showing why the last one failed
+        if self._join_attempts == 0:  # later attempts keep showing why the last one failed
             self.waiting_for = waiting_for
-        self._joins += 1
-        admitted = yield Join(member, self._clusters[member])
-        if isinstance(admitted, InitialState):
-            self._enter(admitted)
+        self._join_attempts += 1
+        result = yield Join(member, self._clusters[member])
+        if isinstance(result, InitialState):
+            self._enter(result)
         else:
-            self.waiting_for = f"{waiting_for}: {admitted}"
+            self.waiting_for = f"{waiting_for}: {result}"
 
     def _propose(self, addresses: list[str], nodes: dict[str, NodeReport], withdrawn: dict[str, int]) -> Round:
         """Try to create a cluster, unless this node should leave that to others, or an earlier founding is still open.
@@ -275,28 +275,29 @@ class Newcomer:
             return
         places = {node_id: Place(node.zone, node.leader_priority) for node_id, node in nodes.items() if node.voter}
         count = wanted_voters(nodes.values())
-        chosen = choose_voters([self._node_id], count, places)  # the proposer must be a founder
-        if self._should_defer(chosen, count, places):
-            self._deferred += 1
+        founders = choose_voters([self._node_id], count, places)  # the proposer must be a founder
+        if self._should_defer(founders, count, places):
+            self._deferred_rounds += 1
             self.waiting_for = "a node with a better zone or leader_priority to create the cluster"
             return
-        founding = self._next_founding(addresses, nodes, chosen)
+        founding = self._next_founding(addresses, nodes, founders)
         if obstacle := _earlier_founding(founding, nodes, withdrawn):
             self.waiting_for = obstacle
             return
-        self._store(proposed=founding.number)  # so that even after a crash, this node reports it as withdrawn (rule 3)
+        # Store the number first, so that after a crash this node reports the proposal as withdrawn (rule 3).
+        self._update_promises(proposed=founding.number)
         self._proposing = True
         try:
             yield from self._collect_promises(founding, nodes)
         finally:
             self._proposing = False
 
-    def _should_defer(self, chosen: Mapping[str, Place], count: int, places: Mapping[str, Place]) -> bool:
+    def _should_defer(self, founders: Mapping[str, Place], count: int, places: Mapping[str, Place]) -> bool:
         """Whether to leave the founding to others for another round, because the voters would be placed better without
-        this node than `chosen` are. It does so for at most `DEFERRED_ROUNDS` rounds (rule 8)."""
-        best = choose_voters([], count, places)
-        is_badly_placed = weakness(chosen.values()) > weakness(best.values())
-        return is_badly_placed and self._deferred < DEFERRED_ROUNDS
+        this node than `founders` are. It does so for at most `DEFERRED_ROUNDS` rounds (rule 8)."""
+        best_founders = choose_voters([], count, places)
+        is_badly_placed = weakness(founders.values()) > weakness(best_founders.values())
+        return is_badly_placed and self._deferred_rounds < DEFERRED_ROUNDS
 
     def _next_founding(self, addresses: list[str], nodes: dict[str, NodeReport], voter_ids: Iterable[str]) -> Founding:
         """Return this node's next proposal: a new cluster with these voters, to which all `nodes` must promise."""
@@ -351,17 +352,17 @@ def obstacle_to_founding(answers: Answers) -> str | None:
     caller has checked that no answer is from a member of a cluster.
     """
     reports = _reports_in(answers)
-    silent = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
-    if silent:
-        return f"an answer from {_listing(silent)}, without which no cluster is created"
+    unanswered = [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]
+    if unanswered:
+        return f"an answer from {_listing(unanswered)}, without which no cluster is created"
     for report in reports:
         if obstacle := _obstacle_at(report, answers):
             return obstacle
     voters = {report.node_id: report.address for report in reports if report.voter}  # a node counts once, by its id
-    wanted = wanted_voters(reports)
-    if len(voters) < wanted:
-        found = _listing(sorted(voters.values())) or "none"
-        return f"more nodes: voter_count={wanted} needs {wanted} that may vote, and discover= has found {found}"
+    count = wanted_voters(reports)
+    if len(voters) < count:
+        listing = _listing(sorted(voters.values())) or "none"
+        return f"more nodes: voter_count={count} needs {count} that may vote, and discover= has found {listing}"
     return None
 
 
@@ -375,8 +376,8 @@ def _obstacle_at(report: NodeReport, answers: Answers) -> str | None:
             f"a member of the cluster that {report.address} has begun to join. If that cluster is gone for good, "
             f"stop {report.address} and empty its directory"
         )
-    there = answers[report.address]
-    if isinstance(there, NodeReport) and there.node_id != report.node_id:
+    answer_at_address = answers[report.address]
+    if isinstance(answer_at_address, NodeReport) and answer_at_address.node_id != report.node_id:
         return f"an operator, because two nodes go by the address {report.address}: give each its own address="
     return None
 
@@ -413,9 +414,9 @@ def supersedes(new: Founding, old: Founding) -> bool:
     is gone, too: those might be running as a cluster elsewhere. A founder is gone if it is not among the nodes of
     `new`, because the proposer of `new` has had an answer from every founder's address.
     """
-    gone = set(old.founders.values()) - set(new.nodes)
-    majority_is_gone = 2 * len(gone) > len(old.founders)
-    return old.proposer in gone and not majority_is_gone
+    gone_founders = set(old.founders.values()) - set(new.nodes)
+    majority_is_gone = 2 * len(gone_founders) > len(old.founders)
+    return old.proposer in gone_founders and not majority_is_gone
 
 
 def proves_success(report: NodeReport, founding: Founding, later: list[Founding]) -> bool:
@@ -438,9 +439,9 @@ def two_clusters(clusters: Mapping[str, str]) -> str:
     for cluster_id in sorted(set(clusters.values())):
         addresses = sorted(address for address in clusters if clusters[address] == cluster_id)
         descriptions.append(f"{cluster_id} at {_listing(addresses)}")
-    found = "; ".join(descriptions)
+    listing = "; ".join(descriptions)
     return (
-        f"discover= finds different clusters, which share no data: {found}. Decide which one to keep, export "
+        f"discover= finds different clusters, which share no data: {listing}. Decide which one to keep, export "
         "what you need from the other, then stop its nodes and empty their directories"
     )
 

@@ -145,14 +145,14 @@ class Votes:
         """`now` is the time on the leader's wall clock."""
         self._members = members
         self._voter_count = voter_count
-        self._seen = seen
+        self._observations = seen
         self._leader = leader
         self._replace_after = replace_after
         self._now = now
         self._voters = members.voters
-        self._lost = {address for address in members.voters if self._is_lost(seen[address])}
-        self._closing = {address for address in members.voters - self._lost if seen[address].closing}
-        self._ready = {address for address in members.standbys if self._is_ready(seen[address])}
+        self._lost_voters = {address for address in members.voters if self._is_lost(seen[address])}
+        self._closing_voters = {address for address in members.voters - self._lost_voters if seen[address].closing}
+        self._ready_standbys = {address for address in members.standbys if self._is_ready(seen[address])}
 
     def decide(self) -> Decision | None:
         """Return the next promotion or demotion, or None. If it demotes the leader, the leader must hand over first."""
@@ -192,24 +192,24 @@ class Votes:
             return None
 
         def urgency(address: str) -> tuple[bool, float, str]:
-            member = self._seen[address]
+            member = self._observations[address]
             return member.closing, member.health.trouble, self._id(address)
 
         address = max(replaceable, key=urgency)
-        return self._demote(address, self._demotion_reason(self._seen[address]))
+        return self._demote(address, self._demotion_reason(self._observations[address]))
 
     def _replaceable(self) -> set[str]:
         """Return the lost voters that may be demoted now: they need no successor, or a standby is ready (rule 3)."""
         if len(self._voters) > self._voter_count:
-            return self._lost  # there are too many voters anyway
-        if not self._ready:
+            return self._lost_voters  # there are too many voters anyway
+        if not self._ready_standbys:
             return set()
-        all_standbys_are_troubled = all(self._is_troubled(self._seen[standby]) for standby in self._ready)
-        if all_standbys_are_troubled:
+        all_are_troubled = all(self._is_troubled(self._observations[each]) for each in self._ready_standbys)
+        if all_are_troubled:
             # Such a standby replaces only a voter that was closed. Otherwise, two members that crash in a loop would
             # pass the vote back and forth for ever.
-            return {address for address in self._lost if self._was_closed(self._seen[address])}
-        return self._lost
+            return {address for address in self._lost_voters if self._was_closed(self._observations[address])}
+        return self._lost_voters
 
     def _demotion_reason(self, member: Observation) -> str:
         """Return why a voter is demoted, as the end of a sentence."""
@@ -221,9 +221,9 @@ class Votes:
 
     def _demote_closing(self) -> Decision | None:
         """Demote a voter that is closing, if possible not the leader."""
-        if not self._closing:
+        if not self._closing_voters:
             return None
-        address = min(self._closing, key=self._leader_last)
+        address = min(self._closing_voters, key=self._leader_last)
         return self._demote(address, "it was closing")
 
     def _finish_move(self) -> Decision | None:
@@ -232,14 +232,14 @@ class Votes:
         has_one_too_many = len(self._voters) == self._voter_count + 1
         if not has_one_too_many or not self._last_change_was_promotion():
             return None  # the surplus has another cause, and such voters keep their votes until they are lost
-        if behind := [address for address in self._voters if not self._seen[address].up_to_date]:
-            return self._demote_failing(behind)
+        if lagging_voters := [address for address in self._voters if not self._observations[address].up_to_date]:
+            return self._demote_failing(lagging_voters)
 
-        def need(address: str) -> tuple[Weakness, tuple[bool, str]]:
+        def importance(address: str) -> tuple[Weakness, tuple[bool, str]]:
             placement_without = self._weakness(self._voters - {address})
             return placement_without, self._leader_last(address)
 
-        address = min(self._voters, key=need)
+        address = min(self._voters, key=importance)
         return self._demote(address, f"the cluster had {len(self._voters)} voters, and needed this one least")
 
     def _last_change_was_promotion(self) -> bool:
@@ -249,14 +249,14 @@ class Votes:
                 return change.action == "promoted"
         return False
 
-    def _demote_failing(self, behind: list[str]) -> Decision | None:
+    def _demote_failing(self, lagging_voters: list[str]) -> Decision | None:
         """Of the voters that are not up to date, demote the one with the longest trouble, unless it may catch up."""
 
         def urgency(address: str) -> tuple[float, str]:
-            return self._seen[address].health.trouble, self._id(address)
+            return self._observations[address].health.trouble, self._id(address)
 
-        address = max(behind, key=urgency)
-        member = self._seen[address]
+        address = max(lagging_voters, key=urgency)
+        member = self._observations[address]
         may_catch_up = member.health.is_well or member.health.trouble < RECONNECT
         if may_catch_up:
             return None
@@ -275,20 +275,20 @@ class Votes:
         put off if a voter is closing, because the cluster is about to depend on the standby anyway.
         """
         count = len(self._voters)
-        well_count = sum(self._seen[address].health.is_well for address in self._voters)
+        well_count = sum(self._observations[address].health.is_well for address in self._voters)
         count_after = count + 1
         majority_after = count_after // 2 + 1
         would_depend_on_standby = self._promotion_raises_majority() and well_count < majority_after
         is_voter_down = well_count < count
-        if is_voter_down and would_depend_on_standby and not self._closing:
+        if is_voter_down and would_depend_on_standby and not self._closing_voters:
             return None
         return self._promote_best(f"the cluster had {count} of {self._voter_count} voters")
 
     def _replace_closing(self) -> Decision | None:
         """Promote a successor for a voter that is closing (rule 5)."""
-        if not self._closing:
+        if not self._closing_voters:
             return None
-        return self._promote_best(f"{min(self._closing)} was closing")
+        return self._promote_best(f"{min(self._closing_voters)} was closing")
 
     def _promote_best(self, cause: str) -> Decision | None:
         """Promote the best of the ready standbys, if there is any. `cause` says why, for the log.
@@ -296,32 +296,32 @@ class Votes:
         In order of importance, the best one has not been in trouble for long, is `equipped`, and gives the best
         placement together with the voters that stay.
         """
-        if not self._ready:
+        if not self._ready_standbys:
             return None
-        seen = self._seen
-        staying = self._voters - self._lost - self._closing
+        observations = self._observations
+        staying_voters = self._voters - self._lost_voters - self._closing_voters
 
         def rank(address: str) -> tuple[bool, bool, Weakness, str]:
-            member = seen[address]
-            placement = self._weakness({*staying, address})
+            member = observations[address]
+            placement = self._weakness({*staying_voters, address})
             return self._is_troubled(member), not member.equipped, placement, self._id(address)
 
-        best = min(self._ready, key=rank)
+        best = min(self._ready_standbys, key=rank)
         return self._promote(best, cause)
 
     def _begin_move(self) -> Decision | None:
         """Promote the standby that would improve the placement most, if it would improve it at all, and if all voters
         are healthy (rule 7). `_finish_move` later demotes the voter that it replaces."""
-        if not all(self._is_healthy(self._seen[address]) for address in self._voters):
+        if not all(self._is_healthy(self._observations[address]) for address in self._voters):
             return None
         address = self._best_proven_standby()
         if address is None:
             return None
-        before = self._weakness(self._voters)
-        after = self._best_placement_with(address)
-        if after >= before:
+        current_weakness = self._weakness(self._voters)
+        new_weakness = self._best_placement_with(address)
+        if new_weakness >= current_weakness:
             return None  # the placement would be no better
-        if after.votes_per_zone < before.votes_per_zone:
+        if new_weakness.votes_per_zone < current_weakness.votes_per_zone:
             return self._promote(address, "that spreads the votes better over the zones")
         return self._promote(address, "it has a higher leader_priority than a voter")
 
@@ -330,12 +330,12 @@ class Votes:
 
     def _best_proven_standby(self) -> str | None:
         """Of the standbys that may take the vote of a running voter, return the one that gives the best placement."""
-        proven = [address for address in self._ready if self._is_proven(address)]
+        candidates = [address for address in self._ready_standbys if self._is_proven(address)]
 
         # Standbys in the same place give the same placement. So rate only one per place: the one with the highest id.
         standby_at: dict[Place, str] = {}
-        for address in sorted(proven, key=self._id):
-            standby_at[self._seen[address].place] = address
+        for address in sorted(candidates, key=self._id):
+            standby_at[self._observations[address].place] = address
 
         def rank(address: str) -> tuple[Weakness, str]:
             return self._best_placement_with(address), self._id(address)
@@ -353,7 +353,7 @@ class Votes:
         That takes `replace_after`. The time doubles with each recent demotion of this standby after the first, so that
         a member that keeps failing doesn't get a vote each time that it is back (rule 7).
         """
-        member = self._seen[address]
+        member = self._observations[address]
         if not member.equipped:
             return False
         doublings = max(self._recent_demotions(address) - 1, 0)
@@ -373,7 +373,7 @@ class Votes:
     # -- ranks --------------------------------------------------------------------------------------------------------
 
     def _weakness(self, voters: Iterable[str]) -> Weakness:
-        return weakness(self._seen[address].place for address in voters)
+        return weakness(self._observations[address].place for address in voters)
 
     def _id(self, address: str) -> str:
         """Return what breaks a tie between members: the node id, if it is known (rule 6)."""

@@ -73,7 +73,11 @@ def demote_only_the_silent() -> Replacements:
 @mutant("autopilot 3", scenario=scenarios.too_many_voters, nodes=5)
 def keep_enough_voters() -> Replacements:
     """A silent voter is demoted although nobody takes its place, so its return no longer helps."""
-    yield Votes, "_demote_lost", lambda self: self._demote(min(self._lost), "it is lost") if self._lost else None
+    yield (
+        Votes,
+        "_demote_lost",
+        lambda self: self._demote(min(self._lost_voters), "it is lost") if self._lost_voters else None,
+    )
 
 
 @mutant("autopilot 3", scenario=scenarios.no_standby_is_fit)
@@ -113,7 +117,7 @@ def demote_the_lost_first() -> Replacements:
     original = Votes.decide
 
     def decide(self: Votes) -> Any:
-        is_first = self._lost and len(self._voters) == self._voter_count
+        is_first = self._lost_voters and len(self._voters) == self._voter_count
         return self._promote_best("a voter is lost") if is_first else original(self)
 
     yield Votes, "decide", decide
@@ -125,7 +129,11 @@ def troubled_standbys_wait() -> Replacements:
     original = Votes._demote_lost
 
     def demote_lost(self: Votes) -> Any:
-        return self._demote(min(self._lost), "it is lost") if self._lost and self._ready else original(self)
+        return (
+            self._demote(min(self._lost_voters), "it is lost")
+            if self._lost_voters and self._ready_standbys
+            else original(self)
+        )
 
     yield Votes, "_demote_lost", demote_lost
 
@@ -133,7 +141,7 @@ def troubled_standbys_wait() -> Replacements:
 @mutant("votes 4", scenario=vote_scenarios.start_then_stop)
 def promote_the_successor_first() -> Replacements:
     """A running voter is demoted before it has a successor, so that the cluster can't lose another for a moment."""
-    yield Votes, "_replace_closing", lambda self: self._demote_closing() if self._ready else None
+    yield Votes, "_replace_closing", lambda self: self._demote_closing() if self._ready_standbys else None
 
 
 @mutant("votes 5", scenario=vote_scenarios.a_closed_voter_is_replaced_at_once)
