@@ -325,8 +325,7 @@ class Replication:
             )
             progress.match_index = 0  # its earlier acknowledgements no longer count
         resend_from = min(progress.next_index, message.match_index + 1)
-        first_unacknowledged = progress.match_index + 1
-        progress.probe(max(resend_from, first_unacknowledged))
+        progress.probe(resend_from)
 
     def advance_commit_index(self) -> None:
         """Leader: commit the entries that a majority has on disk (figure 2, leaders, last rule)."""
@@ -516,8 +515,7 @@ class Follower:
             conflicting_term = log.term_at(message.prev_index)
             while index > state.commit_index and log.term_at(index) == conflicting_term:
                 index -= 1
-        known_to_match = min(state.commit_index, before_mismatch)  # committed entries are the same in every log
-        return max(index, known_to_match)
+        return index
 
 
 # -- forwarding -------------------------------------------------------------------------------------------------------
