@@ -113,6 +113,25 @@ def test_what_is_committed_is_not_cut_off() -> None:
         assert a.terms == "1122"
 
 
+@pytest.mark.parametrize("compacted", [False, True])
+def test_a_heartbeat_that_contradicts_a_committed_entry_stops_the_node(compacted: bool) -> None:
+    """If the entry that a heartbeat names differs from a committed one, data was lost, and the node stops. That also
+    holds for the last entry that the node has deleted, whose term it still knows."""
+    with a_node("1122", committed=3) as a:
+        if compacted:
+            a.state.log.compact(3, term=2)
+        with pytest.raises(StorageError, match="differs from entry 3 on"):
+            a.receive(a.follower.on_append_entries, "b", appended(3, "113", 3))
+
+
+@pytest.mark.parametrize(("committed", "hint"), [(0, 1), (3, 3)])
+def test_a_refusal_skips_the_conflicting_term_but_nothing_committed(committed: int, hint: int) -> None:
+    """A follower whose last entry conflicts asks for all entries of that term again, except the committed ones."""
+    with a_node("12222", committed=committed) as a:
+        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(3, "12233", 5))
+        assert (reply.success, reply.match_index) == (False, hint)
+
+
 def test_two_leaders_of_a_term_stop_each_other() -> None:
     """If another node leads the same term as this one, a voter has lost its vote, and the node stops."""
     with a_node("11") as a:

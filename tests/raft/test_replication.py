@@ -76,6 +76,14 @@ def reply(a: Parts, name: str, match_index: int, *, success: bool = True, **fiel
 # -- entries ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("log", ["", "11"])
+def test_a_new_leader_begins_with_its_own_first_entry(log: str) -> None:
+    """A new leader assumes that its followers have its log, and sends only the first entry of its term (figure 2)."""
+    with a_node(log, term=1) as a:
+        a.lead()
+        assert send_entries(a) == [len(log) + 1]
+
+
 def test_a_slow_follower_has_a_limited_number_of_bytes_in_flight(a: Parts) -> None:
     """The leader sends each entry once, without waiting for answers, until a follower's window is full. Each
     acknowledgement makes room for more. Other followers don't wait for the slow one."""
@@ -123,6 +131,15 @@ def test_a_reelected_leader_does_not_send_entries_that_were_replaced(a: Parts) -
     reply(a, "b", 3, success=False)
     (message,) = send(a)
     assert message.entries == entries("1123", after=3)
+
+
+def test_a_refused_leader_continues_where_the_logs_may_match() -> None:
+    """After a refusal, the leader continues just after the entry that the follower has named. Starting from the
+    beginning would take a snapshot if the log is compacted."""
+    with a_node("11111") as a:
+        a.lead()
+        reply(a, "b", 3, success=False)
+        assert send_entries(a) == [4, 5, 6]
 
 
 def test_a_late_refusal_skips_no_entries(caplog: pytest.LogCaptureFixture) -> None:
@@ -218,6 +235,19 @@ def test_a_leader_says_how_long_ago_a_majority_confirmed_it(a: Parts) -> None:
     assert send_heartbeat(a).age == inf
 
 
+def test_a_reelected_leader_reports_nothing_from_its_previous_term(a: Parts) -> None:
+    """A majority's answers in an earlier term don't confirm a leader, because another may have led in between. Nor does
+    the leader still ask for the digest that it wanted then."""
+    a.digest_comparison.tick()
+    a.elections.step_down(2)
+    a.lead()
+    a.outbox.commit_and_send()
+    reply(a, "b", 4)
+    a.replication.advance_commit_index()
+    heartbeat = send_heartbeat(a)
+    assert (heartbeat.commit_index, heartbeat.age, heartbeat.digest) == (4, inf, None)
+
+
 def test_the_leader_times_a_followers_answer(a: Parts) -> None:
     """When a round trip is wanted, the leader times the first message of the next round. Neither the answer to an
     earlier round nor a later message changes the result."""
@@ -297,6 +327,17 @@ def test_a_long_message_keeps_leader_and_follower_in_touch() -> None:
 
 
 # -- the commit index -------------------------------------------------------------------------------------------------
+
+
+def test_only_committed_entries_are_announced(a: Parts) -> None:
+    """A `CommitTo` never includes an entry that was sent but has no majority yet. A follower that is not connected
+    keeps no timer running."""
+    a.peer("c").connected = False
+    write(a, 2)
+    send(a)
+    reply(a, "b", 4, attentive=True)
+    assert send_commit_index(a) == [CommitTo(2, 4)]
+    assert a.replication.commit_due == inf
 
 
 def test_a_commit_is_announced_after_a_short_delay(a: Parts) -> None:

@@ -264,6 +264,14 @@ def test_a_snapshot_that_the_log_has_left_behind_is_replaced(
     assert sent == [(a.state.commit_index, 0), (a.state.commit_index, CHUNK)]
 
 
+def test_no_snapshot_is_created_for_a_disconnected_follower(a: Parts, tmp_path: Path) -> None:
+    """A follower may stay away for good, so the leader doesn't fill its disk with a snapshot until it is back."""
+    discard(a, chunks(a)[0])
+    a.peer("b").on_disconnected()
+    step(a)
+    assert not (tmp_path / OUTGOING).exists()
+
+
 def test_a_follower_whose_snapshot_was_replaced_starts_over(a: Parts, create: Mock) -> None:
     """If the snapshot is replaced while a follower is away, that follower gets the new one from its beginning."""
     first = chunks(a)[0]
