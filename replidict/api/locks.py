@@ -273,7 +273,7 @@ def acquire(
         try:
             if queued_request is None:
                 copy.locks.ask(request, spec, wait)
-            elif not request.asked.sent:  # `asked` is the write that carries the request
+            elif not request.write.sent:
                 copy.proposals.flush()
             queued_request = None  # a retry needs a new request
             while (state := request.state) is ASKED or state is WAITING:

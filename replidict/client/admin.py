@@ -52,61 +52,65 @@ class RemoteAdmin:
         if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
             raise OutcomeUnknown(
                 "the process that runs the node has ended, or does not answer, so this change of the members may or "
-                "may not be made: see members()"
+                "may not be made. Call members() to find out"
             )
 
     def members(self) -> tuple[Member, ...]:
         """Return all members of the cluster."""
-        return tuple(self._read(msg.GetMembers).members)
+        return tuple(self._ask_and_retry(msg.GetMembers).members)
 
     def programs(self) -> list[ProgramInfo]:
         """Return the programs that use the node."""
 
-        def make(number: int) -> msg.GetPrograms:
+        def make_request(number: int) -> msg.GetPrograms:
             if self.copy.link.node_level < PROGRAMS_LEVEL:
                 raise self.copy.link.node_too_old()
             return msg.GetPrograms(number)
 
-        return self._read(make).programs
+        return self._ask_and_retry(make_request).programs
 
-    def _read(self, make: Callable[[int], msg.Request]) -> msg.Reply:
+    def _ask_and_retry(self, make_request: Callable[[int], msg.Request]) -> msg.Reply:
+        """Send a request that changes nothing, and repeat it until it is answered or the timeout expires."""
         deadline = clock() + self._timeout
-        while (reply := self._ask(make, max(deadline - clock(), 0.0))) is None:
+        while (reply := self._ask(make_request, max(deadline - clock(), 0.0))) is None:
             if clock() >= deadline:
                 raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
         return reply
 
-    def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
+    def _ask(
+        self, make_request: Callable[[int], msg.Request], seconds: float, *, while_node_is_alive: bool = False
+    ) -> msg.Reply | None:
         """Send the node a request, and return its answer. Returns None if the node has exited or does not answer in
         time.
 
-        If `lasting` is set, wait as long as the node keeps sending its status.
+        If `while_node_is_alive` is set, wait as long as the node keeps sending its status.
         """
         copy = self.copy
         deadline = clock() + seconds
         if copy.failure is not None:
             raise_copy(copy.failure)
         if in_node_thread():
-            raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
-        answers: list[msg.Reply | None] = []
+            raise waits_for_itself(NotCommitted, "the request was not sent, and changed nothing")
+        replies: list[msg.Reply | None] = []
         answered = Latch()
 
         def on_reply(answer: msg.Reply | None) -> None:
-            answers.append(answer)
+            replies.append(answer)
             answered.set()
 
-        while not copy.call_and_wait(lambda: copy.link.request(make, on_reply)):
+        # `request` returns False while there is no connection to a node.
+        while not copy.call_and_wait(lambda: copy.link.request(make_request, on_reply)):
             if clock() >= deadline:
                 raise NotCommitted(
-                    f"no node could be reached within {rounded(seconds)} s, so nothing was asked and nothing is "
-                    f"changed: check {copy.link.needed}"
+                    f"no node could be reached within {rounded(seconds)} s, so the request was not sent, and changed "
+                    f"nothing: check {copy.link.needed}"
                 )
             time.sleep(PAUSE)
         while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
             last_status = copy.link.last_status
-            if not lasting or last_status is None or clock() > last_status.at + GRACE + self._timeout:
+            if not while_node_is_alive or last_status is None or clock() > last_status.at + GRACE + self._timeout:
                 return None
-        reply = answers[0]
+        reply = replies[0]
         if reply is not None and reply.error:
             raise unpack(reply.error, reply.text)
         return reply

@@ -69,7 +69,7 @@ class ConnectedAdmin(RemoteAdmin):
         """Download a backup. Try again if the node fails, or if it is behind this process's copy."""
         link = link_of(self.copy)
         deadline = clock() + self._timeout
-        revision = self.copy.machine.revision
+        revision_seen = self.copy.machine.revision
         while True:
             try:
                 host = link.host
@@ -77,8 +77,8 @@ class ConnectedAdmin(RemoteAdmin):
                     client.download_backup(temporary)
                 if not link.accepted:
                     raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
-                if (made := check(temporary)).revision >= revision:
-                    return made
+                if (snapshot := check(temporary)).revision >= revision_seen:
+                    return snapshot
                 why = f"{client.address} has not caught up with this process yet"
             except UnreachableError as error:
                 why = str(error)
@@ -130,7 +130,7 @@ class ConnectedRunner(RemoteRunner):
         try:
             if not workers_will_be_forked():
                 if in_node_thread():
-                    raise waits_for_itself(ReplidictError, "nothing was connected")
+                    raise waits_for_itself(ReplidictError, "no connection was made")
                 self.copy.await_copy()
         except BaseException:
             self.close()

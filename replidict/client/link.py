@@ -124,7 +124,7 @@ class NodeLink(ABC):
         """The number of the node's route to the leader, as last reported on this connection."""
         self._machine = machine
         self._inherited: tuple[int, str | None] = 0, None  # in a forked child, the parent's `position`
-        self._unverified = 0  # this copy's index, until a read index on this connection has reached it
+        self._index_to_verify = 0  # this copy's index, until a read index on this connection has reached it
         self._connections = 0
         self._number = 0
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
@@ -187,8 +187,8 @@ class NodeLink(ABC):
         return self.post(msg.Forward(command))
 
     def ask(self, answer: Callable[[int | None], None], post: Callable[[msg.AskIndex], bool] | None = None) -> None:
-        """Request a read index, and call `answer` with it, or with None if the request fails. `post` replaces the
-        method of that name."""
+        """Request a read index, and call `answer` with it, or with None if the request fails. If `post` is given, it
+        sends the message instead of `self.post`, for instance over another connection."""
 
         def on_reply(reply: msg.Reply | None) -> None:
             index = None if reply is None else reply.index
@@ -202,12 +202,12 @@ class NodeLink(ABC):
     def _verify(self, read_index: int) -> None:
         """Raise `StorageError` if the cluster's log is shorter than this copy's. That happens if the cluster's
         directories were replaced with older copies."""
-        if read_index < self._unverified:
+        if read_index < self._index_to_verify:
             raise StorageError(
                 f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
-                f"{read_index}, and this copy is at {self._unverified}. {msg.ROLLED_BACK}"
+                f"{read_index}, and this copy is at {self._index_to_verify}. {msg.ROLLED_BACK}"
             )
-        self._unverified = 0
+        self._index_to_verify = 0
 
     def renew(self, leases: list[int], now: float) -> None:
         """Have the node renew these leases itself, outside this process's session. Answer: `Renewed`."""
@@ -225,15 +225,15 @@ class NodeLink(ABC):
 
     def request(
         self,
-        make: Callable[[int], Asked],
+        make_message: Callable[[int], Asked],
         answer: Callable[[msg.Reply | None], None],
         post: Callable[[Asked], bool] | None = None,
     ) -> bool:
-        """Send a request to the node. `make` creates the message from the request's number. `answer` is called with the
-        node's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
-        connection."""
+        """Send a request to the node. `make_message` creates the message from the request's number, and `post`, if
+        given, sends it instead of `self.post`. `answer` is called with the node's answer, or with None if the
+        connection is lost. Returns False, without calling `answer`, if there is no connection."""
         self._number += 1
-        message = make(self._number)
+        message = make_message(self._number)
         if not (post or self.post)(message):
             return False
         self._requests[self._number] = answer
@@ -265,7 +265,7 @@ class NodeLink(ABC):
         self.connection = connection
         self.accepted = False
         self._connections += 1
-        self._unverified, _ = self.position
+        self._index_to_verify, _ = self.position
         hello = msgspec.structs.replace(hello, subscribe=self.copy.subscription(), program=program_name())
         connection.send(msg.encode(hello))
 
@@ -300,8 +300,8 @@ class NodeLink(ABC):
         self.last_status = message
         self._route = message.route
         self.reported.set()
-        if message.route is not None and self._unverified:
-            self.ask(lambda index: None)
+        if message.route is not None and self._index_to_verify:
+            self.ask(lambda index: None)  # any read index shows whether the cluster has lost writes (see `_verify`)
 
     def on_part(self, query: int | None) -> None:  # noqa: B027
         """Note that a part has arrived: of the answer to the query with this number, or else of an update."""
@@ -436,8 +436,8 @@ class ReportedCluster:
             return None
         # A node that has reached the level of its own release gives no reason.
         version = version_with(self._link.node_level)
-        older = f"{status.address or 'the node'} runs replidict {version}: upgrade replidict there"
-        return status.level_waits_for or older
+        upgrade_advice = f"{status.address or 'the node'} runs replidict {version}: upgrade replidict there"
+        return status.level_waits_for or upgrade_advice
 
     def now(self) -> int:
         """Return the cluster's time in milliseconds."""

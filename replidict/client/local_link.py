@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 
-from msgspec.structs import replace as replace_in
+from msgspec.structs import replace as replace_fields
 from typing_extensions import override
 
 from replidict.client.link import NodeLink, decoded
@@ -155,7 +155,7 @@ class LocalLink(NodeLink):
         """Report a node that has stopped sending its status. If it is stuck, it can't report that itself."""
         now = clock()
         address = self.address
-        # A longer time since the last step means that this process was paused.
+        # Steps are at most `LONGEST_PAUSE` apart. Any further time is a pause of this process, not the node's silence.
         self._silence += min(now - self._stepped_at, LONGEST_PAUSE)
         self._stepped_at = now
         if not self.accepted:
@@ -176,7 +176,7 @@ class LocalLink(NodeLink):
             return hello
         applied, term_id = self.position
         node = {"cluster_id": self.cluster_id, "node_id": self.node_id}
-        return replace_in(hello, **node, applied=applied, leases=list(self.copy.leases.held), term_id=term_id)
+        return replace_fields(hello, **node, applied=applied, leases=list(self.copy.leases.held), term_id=term_id)
 
     def first_hello(self, *, in_use: bool = True) -> msg.Attach:
         """Return the message with which a process without a copy introduces itself."""
@@ -200,14 +200,14 @@ class LocalLink(NodeLink):
                 self.refusal = None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):
-                if self.accepted:  # the node has failed
+                if self.accepted:  # it had accepted this process, so it has failed; retry unless it fails repeatedly
                     try_again = clock() >= self._failed_at + FAILS_AGAIN
                     self._failed_at = clock()
                 if not try_again:
                     raise StorageError(why)
                 self.refusal = why
                 self._seek_at = clock() + REFUSED_PAUSE
-                raise WireError("refused", why)
+                raise WireError("refused", why)  # drops the connection
             case _:
                 self.copy.on_message(message)
 

@@ -95,7 +95,7 @@ class NetworkLink(NodeLink):
         self._pong: msg.Pong | None = None
         self._ping_at = -inf
         self._stepped_at = clock()
-        self._arrived_at: float | None = None  # when the first status arrived on the current connection
+        self._first_status_at: float | None = None  # when the first status arrived on the current connection
         self._loaded_at: float | None = None  # when the first state arrived
         self._log_throttle = LogThrottle("connected process")
 
@@ -175,16 +175,17 @@ class NetworkLink(NodeLink):
             return -inf
         else:
             due = min(self._ping_at, self._judge.node_due)
-        if not self.copy.is_readable and self._loaded_at is not None:
-            due = min(due, self._stepped_at + self._search_for / 10)
+        if not self.copy.is_readable and self._loaded_at is not None:  # poll while searching for a current node
+            due = min(due, self._stepped_at + self._search_time / 10)
         return due
 
     @override
     def step(self) -> None:
+        """Check the node, show the first copy when it is current, and look for another node if there is none."""
         now = self.clock()
         self._stepped_at = now
-        if paused := self._judge.clock.step(now, self._ping_interval):
-            self.search.on_pause(paused)
+        if paused_seconds := self._judge.clock.step(now, self._ping_interval):
+            self.search.on_pause(paused_seconds)
         if self.connection is not None:
             self._check(self.connection, now)
         if not self.copy.is_readable and self.copy.has_state:
@@ -204,14 +205,15 @@ class NetworkLink(NodeLink):
             self._check_answers(connection, now)
 
     def _check_answers(self, connection: DialedConnection, now: float) -> None:
-        """Leave the node if its answers are overdue, and otherwise send the next ping."""
+        """Leave the node if its answers are overdue. Otherwise send the next ping, refresh the DNS lookups, and move
+        back to one of the addresses that the program gave if one is healthy again."""
         judge = self._judge
         judge.observe(connection, self.copy.proposals.in_flight(), self.last_applied + self.updates)
         if verdict := judge.judge_answers(self._ping_interval, is_readable=self.copy.is_readable):
             self._leave_node(verdict)
             return
         self._ping(now)
-        if now < judge.answers_due < self._ping_at:
+        if now < judge.answers_due < self._ping_at:  # an answer becomes overdue before the next ping, so check then
             self._ping_at = judge.answers_due
         self.search.look_ahead(now)
         if judge.is_served:
@@ -242,29 +244,31 @@ class NetworkLink(NodeLink):
             self.post_urgently(msg.Ping(now))
 
     @property
-    def _search_for(self) -> float:
+    def _search_time(self) -> float:
         return min(SEARCH_FOR, self._timeout / 2)
 
     def _show_if_current(self, now: float) -> None:
-        """Show the first copy, or look for a node that can bring it up to date. If none is found in time, show the old
-        copy with a warning."""
+        """Decide whether readers may use the first copy that this process has loaded. They may as soon as it is up to
+        date. If the node can't bring it up to date, try another one. When the search is over, show the old copy with a
+        warning."""
         if self._loaded_at is None:
             self._loaded_at = now
         health = self._judge.health
-        wanted = health.first_current
-        if wanted is not None and self.last_applied >= wanted:
+        current_index = health.first_current  # a copy that has applied this index is up to date
+        if current_index is not None and self.last_applied >= current_index:
             self.copy.show_copy()
             return
-        is_over = now >= self._loaded_at + self._search_for
-        if not is_over and self._arrived_at is not None and not health.is_current:
-            node_has_timed_out = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
-            if self._route is None or node_has_timed_out:
+        search_is_over = now >= self._loaded_at + self._search_time
+        if not search_is_over and self._first_status_at is not None and not health.is_current:
+            node_has_timed_out = now >= max(self._first_status_at, self._loaded_at) + self._search_time / 3
+            node_has_no_leader = self._route is None
+            if node_has_no_leader or node_has_timed_out:
                 if self.search.has_untried:
                     self.move_on("it is not current")
                 else:
-                    is_over = self._route is None
-        if is_over:
-            if wanted is None or not health.is_current:
+                    search_is_over = node_has_no_leader  # a node with a leader may still catch up
+        if search_is_over:
+            if current_index is None or not health.is_current:
                 why = (
                     f"has found no node that is up to date, so plain reads may return old values until it does. It has "
                     f"the copy of {self.address}. Check that a majority of the members is running and reachable"
@@ -295,7 +299,7 @@ class NetworkLink(NodeLink):
             self._side.close()
         self._side = None
         self._way_back.close()
-        self._arrived_at = None
+        self._first_status_at = None
         self._judge.on_disconnected()
         self._eras.begin()
         super().lost()
@@ -314,7 +318,9 @@ class NetworkLink(NodeLink):
         self._refusal = None
         self._judge.on_connected(now)
         self._ping_at = now + self._ping_interval
-        self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
+        self._side = SideConnection(
+            partial(self._dialer.dial, host.address, host.target, self._on_side_message), self.clock
+        )
         self._introduce(connection, self._hello(now))
 
     def _hello(self, now: float) -> msg.Connect:
@@ -346,7 +352,7 @@ class NetworkLink(NodeLink):
             case msg.Pong():
                 self._pong = message
                 self._judge.on_pong(message, self.clock())
-                self._ask_for_proof(self.post)
+                self._check_if_node_is_current(self.post)
             case msg.Connected(identity, address, old_secret, level):
                 self.node_level = level
                 self._note_secret(address, old_secret)
@@ -374,15 +380,15 @@ class NetworkLink(NodeLink):
             self._log_throttle.log("old secret", self.clock(), why)
         self._old_secret = is_old
 
-    def _on_side(self, body: bytearray) -> None:
+    def _on_side_message(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         if isinstance(message, msg.Pong):
             self._judge.on_side_pong(message, self.clock())
-            self._ask_for_proof(self.post_urgently)
+            self._check_if_node_is_current(self.post_urgently)
         elif isinstance(message, msg.Reply | msg.Renewed):
             self.copy.on_message(message)
 
-    def _ask_for_proof(self, post: Callable[[msg.AskIndex], bool]) -> None:
+    def _check_if_node_is_current(self, post: Callable[[msg.AskIndex], bool]) -> None:
         """Request a read index if the node may be behind. `post` sends on the connection that has just answered."""
         health = self._judge.health
         if health.needs_read_index:
@@ -390,20 +396,20 @@ class NetworkLink(NodeLink):
 
     @override
     def on_status(self, message: msg.NodeStatus) -> None:
-        """Store a status report, and learn the members from it. A node without a leader may have an outdated list, so
-        it can only add to them."""
+        """Store a status report, and learn the members' addresses from it. If the node has no leader (`route` is None),
+        its list may be outdated, so no known address is forgotten."""
         is_new_term = message.status.term > self.term
         self._judge.on_status(self.clock(), has_leader=message.route is not None, is_new_term=is_new_term)
         super().on_status(message)
         search = self.search
-        known = search.addresses if message.route is None else search.given
+        kept_addresses = search.addresses if message.route is None else search.given
         peers = [address for address in message.status.peers if not is_placeholder(address)]
-        search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *peers])]))
-        if self._arrived_at is None:
-            self._arrived_at = self.clock()
-            search.look_ahead(self._arrived_at)
+        search.addresses = list(dict.fromkeys([*kept_addresses, *sorted([self.address, *peers])]))
+        if self._first_status_at is None:
+            self._first_status_at = self.clock()
+            search.look_ahead(self._first_status_at)
         if message.route is not None and self.copy.is_readable:
-            search.end_attempts()
+            search.end_attempts()  # this node has a leader, so no other one is needed
 
     @override
     def leave(self) -> None:

@@ -78,7 +78,7 @@ class NodeJudge:
         self._has_other = has_other
         self._is_loading = is_loading
         self._reset_tolerance()
-        self._troubled_at = -inf  # when the process last moved, or got a late answer
+        self._last_trouble_at = -inf  # when the process last moved, or got a late answer
         self._led_at = now  # when a current node with a leader was last heard, on any connection
         self.on_connected(now)
 
@@ -94,15 +94,15 @@ class NodeJudge:
         self.health = NodeHealth()
         self.transfers = Transfers(now)
         self._heard_at = now
-        self._arrived_at = inf  # when the first status came
+        self._first_status_at = inf  # when the first status came
         self._has_leader = False
         self._pings: deque[float] = deque()  # when the unanswered ones were sent, on the process's clock
         self._oldest_ping = inf  # on the process's clock, for other threads
         self._oldest_write = inf  # on the process's clock
-        self._answered_at = now  # when the last answered ping was sent
+        self._answered_ping_sent_at = now  # when the last answered ping was sent
         self._excused_until = now  # the wait for an answer counts from here at the earliest
         self._staleness = 0.0  # the age of the node's copy when its last pong arrived
-        self._leader_age = 0.0
+        self._leader_age = 0.0  # the age of the leader's own copy, according to that pong
 
     def on_disconnected(self) -> None:
         """Forget whether the node was current."""
@@ -110,7 +110,7 @@ class NodeJudge:
 
     def on_status(self, now: float, *, has_leader: bool, is_new_term: bool) -> None:
         """Note a status report of the node."""
-        self._arrived_at = min(self._arrived_at, self.clock.at(now))
+        self._first_status_at = min(self._first_status_at, self.clock.at(now))
         self._has_leader = has_leader
         if is_new_term:  # with another leader, other nodes may be the slow ones
             self._reset_tolerance()
@@ -121,20 +121,21 @@ class NodeJudge:
         self._oldest_ping = self._pings[0]
 
     def on_pong(self, pong: Pong, now: float) -> None:
-        """Note an answer on the main connection. The node may have skipped earlier pings."""
+        """Note the answer to a ping on the main connection. It also answers all earlier pings, which the node may have
+        skipped. `pong.echo` is when the ping was sent."""
         while self._pings and self._pings[0] <= pong.echo:
             self._pings.popleft()
         self._oldest_ping = self._pings[0] if self._pings else inf
         now = self.clock.at(now)
-        self._answered_at = self.clock.at(pong.echo)
-        self.health.on_pong(pong, self._answered_at, now)
+        self._answered_ping_sent_at = self.clock.at(pong.echo)
+        self.health.on_pong(pong, self._answered_ping_sent_at, now)
         self.transfers.on_pong(now)
-        round_trip = now - self._answered_at
+        round_trip = now - self._answered_ping_sent_at
         self._staleness = round_trip + pong.age
         self._leader_age = pong.leader_age
         if round_trip > PROMPT or self._links_delay_writes:
-            self._troubled_at = now
-        elif self.health.is_current and now >= self._troubled_at + WELL_AFTER:
+            self._last_trouble_at = now
+        elif self.health.is_current and now >= self._last_trouble_at + WELL_AFTER:
             self._reset_tolerance()
 
     def on_side_pong(self, pong: Pong, now: float) -> None:
@@ -153,11 +154,11 @@ class NodeJudge:
         update. Call this before each ping."""
         clock = self.clock
         transfers = self.transfers
-        since, size = writes or (inf, 0)
-        if since != self._oldest_write:
-            self._oldest_write = since
+        oldest_write_at, largest_batch = writes or (inf, 0)
+        if oldest_write_at != self._oldest_write:
+            self._oldest_write = oldest_write_at
             transfers.on_next_write(clock.now)
-        transfers.observe_upload(size, clock.at(since), connection.progress, clock.now)
+        transfers.observe_upload(largest_batch, clock.at(oldest_write_at), connection.progress, clock.now)
         transfers.observe_download(connection.arriving, received, clock.at(connection.received_at), clock.now)
         transfers.forget_parts(clock.now - self._answer_timeout)
         self._heard_at = max(self._heard_at, transfers.uploaded_at)
@@ -165,18 +166,18 @@ class NodeJudge:
     # -- verdicts -----------------------------------------------------------------------------------------------------
 
     def judge_node(self, received_at: float) -> Verdict | None:
-        """Return a verdict if the node has been silent, without a leader or behind for too long. Call this in each
-        step, with the time at which the last bytes have arrived."""
+        """Return a verdict (the reason to leave the node) if it has been silent, without a leader or behind for too
+        long, or else None. Call this in each step, with the time at which the last bytes have arrived."""
         heard_at = self.clock.at(received_at)
         if heard_at > self._heard_at:
             self._heard_at = heard_at
         # A leader is not enough. On a half-broken link, a node finds it again and again, but never becomes current.
-        is_well = self._has_leader and self.health.is_current
-        if is_well or self._is_loading():
+        is_healthy = self._has_leader and self.health.is_current
+        if is_healthy or self._is_loading():
             self._led_at = self._heard_at
         if self.clock.now >= self._heard_at + FAILOVER_AFTER:
             return Verdict(f"it has been silent for {FAILOVER_AFTER:g} s")
-        return None if is_well else self._judge_progress()
+        return None if is_healthy else self._judge_progress()
 
     def _judge_progress(self) -> Verdict | None:
         """Judge a node that answers, but has no leader or may be behind."""
@@ -190,21 +191,21 @@ class NodeJudge:
         return None
 
     def judge_answers(self, ping_interval: float, *, is_readable: bool) -> Verdict | None:
-        """Return a verdict if a ping or a write has gone unanswered for too long. Call this after `observe`.
-        `is_readable` says whether the process has shown its first copy."""
+        """Return a verdict (the reason to leave the node) if a ping or a write has gone unanswered for too long, or
+        else None. Call this after `observe`. `is_readable` says whether the process has shown its first copy."""
         now = self.clock.now
         if self._is_loading() or not is_readable:
             self._excuse(now)
-        elif not self._has_leader:  # the node gets to answer one ping under its next leader
+        elif not self._has_leader:  # delay the timeout, so that the node can answer one ping once it has a leader
             self._excuse(now + ping_interval + PING_INTERVAL - self._answer_timeout)
-        self._excuse(self.transfers.advanced_at)
+        self._excuse(self.transfers.advanced_at)  # answers may wait behind a large transfer that is making progress
         if now < self._overdue_at or not self._has_other():
             return None
         why = (
             f"an answer has been overdue for {self._answer_timeout:g} s, so the link to it, or from it to the leader, "
             "is slow or loses packets"
         )
-        self._answer_timeout *= 2
+        self._answer_timeout *= 2  # the next node may be just as slow
         return self._leave_slow_node(why)
 
     @property
@@ -222,7 +223,7 @@ class NodeJudge:
 
     def _leave_slow_node(self, why: str) -> Verdict:
         """Return the verdict, and keep the doubled limit for the next node, which may be just as slow."""
-        self._troubled_at = self.clock.now
+        self._last_trouble_at = self.clock.now
         return Verdict(why, is_slow=True)
 
     def _excuse(self, until: float) -> None:
@@ -232,11 +233,11 @@ class NodeJudge:
     @property
     def _leaderless_until(self) -> float:
         """When to leave the node if it still has no leader."""
-        if self._arrived_at == inf or not self._has_other():
+        if self._first_status_at == inf or not self._has_other():
             return inf
-        outage = self._arrived_at - self._led_at
+        outage = self._first_status_at - self._led_at
         stay = min(max(outage / 8, SHORTEST_STAY), FAILOVER_AFTER)
-        return max(self._led_at + FAILOVER_AFTER, self._arrived_at + stay)
+        return max(self._led_at + FAILOVER_AFTER, self._first_status_at + stay)
 
     @property
     def _overdue_at(self) -> float:
@@ -261,7 +262,7 @@ class NodeJudge:
     @property
     def is_served(self) -> bool:
         """Whether the node has a leader and is current, and the process has not only just arrived."""
-        return self._has_leader and self.health.is_current and self.clock.now >= self._arrived_at + PROMPT
+        return self._has_leader and self.health.is_current and self.clock.now >= self._first_status_at + PROMPT
 
     @property
     def is_excused(self) -> bool:
@@ -274,7 +275,7 @@ class NodeJudge:
         """Whether pings are held up on the main connection."""
         now = self.clock.now
         is_behind_upload = self.transfers.is_uploading and now >= self._heard_at + PING_INTERVAL
-        return is_behind_upload or now >= self._answered_at + FAILOVER_AFTER
+        return is_behind_upload or now >= self._answered_ping_sent_at + FAILOVER_AFTER
 
     def link_lag(self) -> float | None:
         """Return how far behind the leader the last pong was, in seconds, or None unless a slow link is the cause.

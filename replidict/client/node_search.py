@@ -207,10 +207,11 @@ class NodeSearch:
         until `end_attempts` is called. Raises `StorageError` if the process's cluster has been replaced by another one,
         and `AccessDenied` if the cluster no longer accepts its token."""
         self._resolve(now, self.addresses)
-        ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
-        if ready and now >= self._attempt_at and not self._awaits_names(now):
-            preferred = [host for host in ready if host.tried_at <= self.served_at and self._is_wanted(host, now)]
-            self._begin_attempt(self._next_of(preferred or ready), now)
+        candidates = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
+        if candidates and now >= self._attempt_at and not self._awaits_names(now):
+            # Prefer the hosts that the program gave, but each only once since the process last had a current node.
+            preferred = [host for host in candidates if host.tried_at <= self.served_at and self._is_wanted(host, now)]
+            self._begin_attempt(self._next_of(preferred or candidates), now)
         for host in self._hosts.values():
             if (connection := host.attempt) is not None:
                 try:
@@ -242,10 +243,10 @@ class NodeSearch:
         """Return the given host whose turn it is, unless all are avoided. Also look up the given names again, because a
         node may come back on another machine."""
         self._resolve(now, self.given)
-        wanted = [host for host in self._hosts.values() if self._is_wanted(host, now)]
-        if not wanted:
+        candidates = [host for host in self._hosts.values() if self._is_wanted(host, now)]
+        if not candidates:
             return None
-        host = self._next_of(wanted)
+        host = self._next_of(candidates)
         host.tried_at = now
         return host
 
@@ -271,15 +272,15 @@ class NodeSearch:
     def look_ahead(self, now: float) -> None:
         """Look up the names that have no targets or old ones, while the process still has a node. DNS may be down by
         the time it needs another one."""
-        wanted = [
+        due_addresses = [
             address
             for address in self.addresses
             if (name := self._names.get(address)) is None
             or name.asked_at is not None
             or now >= name.valid_until + (LOOKUP_REFRESH if name.targets else LOOKUP_RETRY)
         ]
-        if wanted:
-            self._resolve(now, wanted)
+        if due_addresses:
+            self._resolve(now, due_addresses)
 
     def inherit(self, parent: NodeSearch) -> None:
         """Take over what the parent of this forked process knows about the cluster."""
@@ -288,13 +289,14 @@ class NodeSearch:
         self.identity = parent.identity
         self._names = {address: _Name(name.targets) for address, name in parent._names.items()}
 
-    def _resolve(self, now: float, wanted: Sequence[str]) -> None:
-        """Look up these addresses if that is due, and bring the list of hosts up to date."""
+    def _resolve(self, now: float, to_look_up: Sequence[str]) -> None:
+        """Look up those of the addresses in `to_look_up` whose last lookup has expired. Then rebuild the table of hosts
+        from the results for all addresses, and cancel the attempts to connect to hosts that are gone."""
         names = {address: self._names.get(address) or _Name() for address in self.addresses}
         self._names = names
         hosts: dict[Any, Host] = {}
         for address, name in names.items():
-            if now >= name.valid_until and address in wanted:
+            if now >= name.valid_until and address in to_look_up:
                 self._look_up(address, name, now)
             for target in name.targets:
                 hosts.setdefault(target, self._hosts.get(target) or Host(address, target))
@@ -303,8 +305,10 @@ class NodeSearch:
         self._hosts = hosts
 
     def _look_up(self, address: str, name: _Name, now: float) -> None:
+        """Start or poll the DNS lookup of an address, and store its result in `name`. If it fails, the old targets
+        stay."""
         try:
-            if (targets := self._dialer.resolve(address)) is None:
+            if (targets := self._dialer.resolve(address)) is None:  # the lookup is still running
                 name.asked_at = now if name.asked_at is None else name.asked_at
                 return
             name.targets = targets
@@ -353,7 +357,7 @@ class NodeSearch:
         for each in self._hosts.values():
             each.failure = None
         for name in self._names.values():
-            if not name.targets:  # otherwise, the failure says that they are only remembered
+            if not name.targets:  # a name with targets keeps its failure, which marks them as unconfirmed by DNS
                 name.failure = None
 
     def on_pause(self, seconds: float) -> None:

@@ -30,7 +30,7 @@ from math import inf
 from operator import itemgetter
 from typing import Any
 
-from msgspec.structs import replace as replace_in
+from msgspec.structs import replace as replace_fields
 from typing_extensions import override
 
 from replidict.client.link import NodeLink, decoded
@@ -80,11 +80,13 @@ class PartialCopy(RemoteCopy):
         prefixes: tuple[str, ...],
     ) -> None:
         """No prefix may begin with another one."""
-        self._wanted = prefixes
+        self._requested_prefixes = prefixes
         super().__init__(codec, options, wake, link)
 
     @override
     def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        """Initialize everything that a forked child needs anew."""
+
         def wake_for_full_step() -> None:
             self._needs_full_step = True
             wake()
@@ -95,7 +97,7 @@ class PartialCopy(RemoteCopy):
         self._due = -inf  # when the next full step is due
         super()._begin(machine, link, wake)
         self._wake = wake_for_full_step  # for everything but reads and writes
-        self.prefixes = self._wanted
+        self.prefixes = self._requested_prefixes
         self.mirrored_changes = MirroredChanges(machine)
         self.access = None  # a forked child may have another token
         self._next_number = count(1).__next__
@@ -111,7 +113,7 @@ class PartialCopy(RemoteCopy):
         self._series: set[str] = set()
         self._granted: msg.Granted | None = None  # the rights that come with the next update
         self._generation: int | None = None
-        self._catching_up: tuple[Read, float] | None = None  # a barrier, and when to stop waiting for it
+        self._catch_up_read: tuple[Read, float] | None = None  # a barrier, and when to stop waiting for it
         self._token_ended: AccessDenied | None = None
         self._waits_for_level = False  # whether the node sends the log, because the feature level is too low
         self.locks.standing_of = self._standing_of
@@ -195,8 +197,8 @@ class PartialCopy(RemoteCopy):
         """Describe this process's prefixes, watches, pins, leases and lock requests for a new node."""
         self._forget_ended()
         self._new_pins.clear()
-        prefixes = [*map(pack_text, self._wanted)]
-        pins = self._pin([*self._pins])
+        prefixes = [*map(pack_text, self._requested_prefixes)]
+        pins = self._activate_pins([*self._pins])
         # A token may name only so many leases. The granted ones come first, and the node learns of the pending ones
         # from the batches that request them.
         leases = self.leases.held[: LEASES_MAX if self.proposals.has_token else None]
@@ -214,14 +216,15 @@ class PartialCopy(RemoteCopy):
         """Send new watches and pins, so that they see the effect of the write or read that follows."""
         if self._must_subscribe:
             numbers = [self._new_pins.popleft() for _ in range(len(self._new_pins))]
-            self.link.post(msg.Subscribe(self._watches.take_new(), self._pin(numbers)))  # or with the next connection
+            # If the connection is lost, they are sent with the next one.
+            self.link.post(msg.Subscribe(self._watches.take_new(), self._activate_pins(numbers)))
 
     @property
     def _must_subscribe(self) -> bool:
         """Whether there are new watches or pins, and a node to send them to."""
         return self.has_state and self.link.accepted and bool(self._new_pins or self._watches.new)
 
-    def _pin(self, numbers: list[int]) -> list[tuple[int, bytes]]:
+    def _activate_pins(self, numbers: list[int]) -> list[tuple[int, bytes]]:
         pins = [(number, self._pins[number]) for number in numbers if number in self._pins]
         self._pinned.update(canonical_key(key) for _, key in pins)
         return pins
@@ -232,9 +235,9 @@ class PartialCopy(RemoteCopy):
         if numbers:
             for number in numbers:
                 self._pins.pop(number, None)
-            ended = self._pinned - {*map(canonical_key, [*self._pins.values()])}
-            self._pinned -= ended
-            self.machine.mirror({key: None for key in ended if not self.copies(key)}, self.machine.revision)
+            unpinned_keys = self._pinned - {*map(canonical_key, [*self._pins.values()])}
+            self._pinned -= unpinned_keys
+            self.machine.mirror({key: None for key in unpinned_keys if not self.copies(key)}, self.machine.revision)
         return numbers + self._watches.take_closed() + self.reads.take_abandoned()
 
     @override
@@ -242,11 +245,11 @@ class PartialCopy(RemoteCopy):
         """If only reads and writes are waiting or were answered, take a short step that just sends them. Otherwise take
         a full step, which also checks the link, the leases and the watches."""
         proposals = self.proposals
-        is_for_calls = self._has_replies or proposals.waiting or self.reads.new
-        has_more = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
+        has_calls = self._has_replies or proposals.waiting or self.reads.new
+        has_other_work = self._needs_full_step or self.leases.changed or self.locks.dropped or self.read_only
         self._has_replies = False
-        # A lost connection needs a full step before the next batch, which must use a new session (see `eras`).
-        if is_for_calls and not has_more and self.clock() < self._due and self._is_connected():
+        # After a lost connection, the next batch must use a new session. Only a full step sees to that.
+        if has_calls and not has_other_work and self.clock() < self._due and self._is_connected():
             self._was_short = True
             if proposals.waiting or proposals.unsent:
                 proposals.step()
@@ -263,14 +266,15 @@ class PartialCopy(RemoteCopy):
 
     @override
     def idle_until(self) -> float:
-        """After a short step, reuse the time that was computed after the last full step."""
+        """Return when the next step is due. That is computed in full only after a full step. After a short step, which
+        only sends reads and writes, the last result is reused unless something has become due earlier."""
         if not self._was_short:
             due = -inf if self._needs_full_step or self._must_subscribe else super().idle_until()
             self._due = min(due, self.clock() + LONGEST_PAUSE)
             return self._due
         if self._needs_full_step or not self._is_connected():
             self._due = -inf
-        elif self.leases.due < self._due:  # a renewal has been answered
+        elif self.leases.due < self._due:  # the answer to a renewal has made the leases due earlier
             self._due = self.leases.due
         has_calls = self.proposals.waiting or (self.reads.new and self.reads.waiting)
         return -inf if has_calls else self._due
@@ -306,23 +310,25 @@ class PartialCopy(RemoteCopy):
         elif isinstance(message, msg.TokenEnded):
             self._on_token_ended(message)
         elif isinstance(message, msg.StateHeader | msg.Rows | msg.Entries):
+            # The node sends the whole log, because the cluster's feature level is too low for partial copies.
             self._wait_for_level()
             return
         elif isinstance(message, msg.NodeStatus) and self._waits_for_level:
             if message.status.feature_level >= COPY_LEVEL:
-                raise WireError("closed", "the feature level has risen")
+                raise WireError("closed", "the feature level has risen")  # reconnect, to get a partial copy
         elif isinstance(message, msg.NodeStatus) and (ended := self._forget_ended()):
-            self.link.post(msg.Cancel(ended))
+            self.link.post(msg.Cancel(ended))  # the node's regular report is the occasion to clean up
         super().on_message(message)
 
     def _take_rights(self) -> Access | None:
-        """Return the rights that come with this update, if any. If they can't be used, have the next step stop."""
+        """Return the token's new rights if the node has sent some for this update. If the token has lost a right since
+        readers began to use the copy, make the next step stop the copy."""
         granted = self._granted
         self._granted = None
         if granted is None:
             return None
         access = Access(granted.name, granted.read, granted.write)
-        if self.is_readable and self._generation != granted.generation:
+        if self.is_readable and self._generation != granted.generation:  # a right was taken away
             self._token_ended = access.narrowed()
         self._generation = granted.generation
         return access
@@ -333,21 +339,23 @@ class PartialCopy(RemoteCopy):
         node may just not know of a new right yet, so wait briefly until it is current. Then raise `MissingRight`."""
         access = self.access
         now = self.link.clock()
-        needed = [each for each in self._wanted if each and not each.startswith(_OWN_KEYS)]
-        unreadable = [each for each in needed if access is not None and not access.visible(each)]
+        prefixes = [prefix for prefix in self._requested_prefixes if prefix and not prefix.startswith(_OWN_KEYS)]
+        unreadable = [prefix for prefix in prefixes if access is not None and not access.visible(prefix)]
         if access is None or not unreadable:
             super().show_copy()
             return
-        if self._catching_up is None:
-            self._catching_up = Read(self._wake), now + self.timeout / 4
-            self.reads.submit(self._catching_up[0])
-        barrier, deadline = self._catching_up
-        if barrier.answered or now >= deadline:
+        if self._catch_up_read is None:
+            # When this linearizable read is answered, the node is current, and has sent any new rights.
+            self._catch_up_read = Read(self._wake), now + self.timeout / 4
+            self.reads.submit(self._catch_up_read[0])
+        catch_up_read, deadline = self._catch_up_read
+        if catch_up_read.answered or now >= deadline:
             why = access.reads_nothing(unreadable[0])
             raise MissingRight(f"{why}: give it that right, or remove the prefix from copy=")
 
     def _on_token_ended(self, message: msg.TokenEnded) -> None:
-        """Settle the writes in flight, as far as their outcome is known, and have the next step stop this copy."""
+        """Handle the node's message that the access token has ended or lost a right: answer the writes in flight whose
+        outcome the message contains, and make the next step stop this copy."""
         if not self.is_readable and self.access is not None and message.why == str(self.access.narrowed()):
             # The node had sent outdated rights. Nobody has read the copy yet, so just reconnect.
             raise WireError("closed", "the token has changed")
@@ -370,7 +378,8 @@ class PartialCopy(RemoteCopy):
         )
 
     def _on_effects(self, effects: list[fx.Effect]) -> None:
-        """Collect the parts of an update, and apply it when its last effect has come."""
+        """Collect the effects that the node has sent. A `Progress` ends an update, which is then applied as a whole. A
+        `Page` has some rows of the answer to a query."""
         for effect in effects:
             if type(effect) is fx.Progress:
                 self.link.updates += 1
@@ -383,11 +392,11 @@ class PartialCopy(RemoteCopy):
             else:
                 self._update.append(effect)
         if self._update:
-            self.link.on_part(None)
+            self.link.on_part(query=None)  # an incomplete update is arriving
 
     def _apply_update(self, update: list[fx.Effect], progress: fx.Progress) -> None:
         if progress.index < self.machine.applied_index and self.has_state:
-            raise WireError("protocol", "an update that is older than this copy")
+            raise WireError("protocol", "the node has sent an update that is older than this process's copy")
         if self._has_only_replies(update, progress):
             self._apply_replies(update, progress)
             return
@@ -403,10 +412,12 @@ class PartialCopy(RemoteCopy):
         return self._granted is None and self._token_ended is None and _REPLIES.issuperset(map(type, update))
 
     def _apply_replies(self, replies: list[fx.Effect], progress: fx.Progress) -> None:
+        """Apply an update that has only answers to queries and results of writes: advance to its revision, and wake the
+        callers."""
         if progress.index != self.machine.applied_index:
-            self.machine.mirror({}, progress.revision)
+            self.machine.mirror({}, progress.revision)  # no copied key has changed
             self._note_progress(progress)
-            self._watches.on_update([], [], progress.revision)
+            self._watches.on_update([], [], progress.revision)  # no events: only advances the watches
         self._has_replies = True
         for reply in replies:
             if type(reply) is fx.Answer:
@@ -425,34 +436,39 @@ class PartialCopy(RemoteCopy):
         """Apply a whole update. The keys come first, so that a caller who gets an answer or an event finds the copy at
         least as new. `access` has the token's new rights, if there are any."""
         machine = self.machine
-        has_gap = progress.is_whole or not self.reads.is_served  # whether the process may have missed outcomes
-        kinds: dict[type, list[Any]] = defaultdict(list)
+        # The process may have missed changes if this update replaces the whole copy, or is the first of a connection.
+        has_gap = progress.is_whole or not self.reads.is_served
+        by_kind: dict[type, list[Any]] = defaultdict(list)
         for effect in update:
-            kinds[_GROUPS.get(type(effect), type(effect))].append(effect)
+            by_kind[_GROUPS.get(type(effect), type(effect))].append(effect)
         if progress.system_rows is not None:
             machine.use_settings(progress.system_rows)
-        self._apply_leases(kinds[fx.LeaseState], has_gap)
-        prefixes = self.prefixes if access is None else access.visible(*self._wanted)
-        self._apply_keys(kinds[fx.Row], progress, prefixes)
+        self._apply_leases(by_kind[fx.LeaseState], has_gap)
+        prefixes = self.prefixes if access is None else access.visible(*self._requested_prefixes)
+        self._apply_keys(by_kind[fx.Row], progress, prefixes)
         if access is not None:
             self.access = access
             self.prefixes = prefixes
         if self._pinned and not has_gap:
-            self._keep_history(kinds[fx.Row])
+            self._record_pinned_writes(by_kind[fx.Row])
         self._note_progress(progress)
-        self._apply_standings(kinds[fx.Standing])
-        self._watches.on_update(kinds[fx.Watching], kinds[fx.WatchEvent], progress.revision)
+        self._apply_standings(by_kind[fx.Standing])
+        self._watches.on_update(by_kind[fx.Watching], by_kind[fx.WatchEvent], progress.revision)
         if has_gap:
             self._series = set()
-            self.on_snapshot_installed()  # first, so that a dropped session doesn't cause a write to be sent again
+            # Do this before the outcomes. If one says that the session has ended, writes whose results were missed
+            # must fail, not be sent again.
+            self.on_snapshot_installed()
             self.has_state = True
             self.reads.is_served = True
-        for outcome in kinds[fx.BatchOutcome]:
+        for outcome in by_kind[fx.BatchOutcome]:
             self.proposals.on_outcome(_outcome_of(outcome))
-        if not has_gap and (kinds[fx.LeaseState] or kinds[fx.Standing]):
-            leases = dict.fromkeys(f"lease:{each.lease}" for each in kinds[fx.LeaseState])
-            self.on_changes(Changes(system_rows=leases, requests=tuple(each.request for each in kinds[fx.Standing])))
-        for answer in kinds[fx.Answer]:
+        if not has_gap and (by_kind[fx.LeaseState] or by_kind[fx.Standing]):
+            lease_rows = dict.fromkeys(f"lease:{each.lease}" for each in by_kind[fx.LeaseState])
+            self.on_changes(
+                Changes(system_rows=lease_rows, requests=tuple(each.request for each in by_kind[fx.Standing]))
+            )
+        for answer in by_kind[fx.Answer]:
             self.reads.on_answer(answer)
 
     def _apply_keys(self, effects: list[fx.Row | fx.Removed], progress: fx.Progress, prefixes: tuple[str, ...]) -> None:
@@ -462,15 +478,16 @@ class PartialCopy(RemoteCopy):
         for key, effect in zip(canonical_keys(each.key for each in effects), effects, strict=True):
             if fx.is_under(key, prefixes) or key in self._pinned:  # the node may not know yet that a pin has ended
                 changed[key] = effect if type(effect) is fx.Row else None
-        if not (progress.is_whole or self.reads.is_served):
+        if not (progress.is_whole or self.reads.is_served):  # after reconnecting, unchanged values are not sent again
             self._add_unchanged_values(changed)
+        # Record the changed keys, which transactions use to detect conflicts.
         if progress.is_whole or prefixes != self.prefixes:
             self.mirrored_changes.note_gap(progress.revision)
         else:
             self.mirrored_changes.note([(each.key, type(each) is fx.Row) for each in effects], progress.revision)
-        if progress.is_whole:
+        if progress.is_whole:  # the update replaces all keys
             machine.mirror_all(_in_order(changed), progress.revision)
-        elif prefixes != self.prefixes:  # the new keys belong between the others
+        elif prefixes != self.prefixes:  # keys of new prefixes must be merged in by insertion order
             machine.mirror_all(_in_order(machine.items | changed), progress.revision)
         else:
             removed: dict[Hashable, Item | None] = {key: None for key, row in changed.items() if row is None}
@@ -479,10 +496,14 @@ class PartialCopy(RemoteCopy):
     def _add_unchanged_values(self, changed: dict[Hashable, Item | None]) -> None:
         """Complete the rows for which the first update of a connection has only the deadline and the lease."""
         for key, row in changed.items():
-            if row is not None and (kept := self.machine.items.get(key)) is not None and kept.revision == row.revision:
-                changed[key] = replace_in(row, value=kept.value)
+            if (
+                row is not None
+                and (old_row := self.machine.items.get(key)) is not None
+                and old_row.revision == row.revision
+            ):
+                changed[key] = replace_fields(row, value=old_row.value)
 
-    def _keep_history(self, effects: list[fx.Row | fx.Removed]) -> None:
+    def _record_pinned_writes(self, effects: list[fx.Row | fx.Removed]) -> None:
         """Record when pinned keys were stored, but not their values."""
         history = self.history
         for each in effects:

@@ -65,8 +65,8 @@ class RemoteCopy(DictCopy):
         self.feature_level = ReportedCluster(machine, link)
         self.cluster_clock = self.feature_level
         super().__init__(machine, link, self.feature_level, self._options, wake)
-        self._state: msg.StateHeader | None = None
-        self._rows: list[tuple[int, bytes, bytes, int]] = []
+        self._state_header: msg.StateHeader | None = None
+        self._state_rows: list[tuple[int, bytes, bytes, int]] = []
         self.has_state = False
         self._loaded_at: int | None = None  # the first `NodeStatus.loaded_at` that was not None
         self._reported_queued = 0
@@ -114,12 +114,12 @@ class RemoteCopy(DictCopy):
         `seconds`, this keeps waiting while the state is arriving."""
         if seconds is None and not self.is_readable and not in_node_thread():
             deadline = self.clock() + self.timeout
-            with self.awaiting_copy() as shown:
-                while not shown.wait(CHECK_INTERVAL):
+            with self.awaiting_copy() as became_readable:
+                while not became_readable.wait(CHECK_INTERVAL):
                     give_up_if_cancelled()
                     has_arrived = self.has_state and not self.is_unconfirmed
                     if has_arrived or (self.is_receiving_state and self.stuck is None):
-                        continue
+                        continue  # there is progress, so the deadline doesn't apply
                     if self.clock() >= deadline or self.link.has_wrong_credentials:
                         if self.request_fallback():
                             break
@@ -141,7 +141,7 @@ class RemoteCopy(DictCopy):
     @property
     def is_receiving_state(self) -> bool:
         """Whether the node is in the middle of sending the whole state."""
-        return self._state is not None
+        return self._state_header is not None
 
     @property
     @override
@@ -152,12 +152,14 @@ class RemoteCopy(DictCopy):
 
     @override
     def slow_link(self) -> str | None:
+        """Describe the slow link that holds up this process's calls, if one is known: the link to its node, or the one
+        from there to the leader."""
         link = self.link
         if slowness := link.slowness():
             return slowness
         report = link.last_status
         leader = link.leader
-        # Without a route, the report may be from the previous node.
+        # Without a route to the leader, the last report may be from a node that this process has left.
         if report is None or leader is None or link.route() is None or self.stuck:
             return None
         node = f"the node {link.address}"
@@ -181,15 +183,15 @@ class RemoteCopy(DictCopy):
         """Return the node's last report, with this copy's own figures where they are newer."""
         reported = self.link.known_status
         machine = self.machine
-        changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
+        overrides: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
         if not self.link.accepted or self.failure is not None:
-            changed |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
+            overrides |= {"is_leader": False, "leader": None, "connected": (), "failure_tolerance": 0}
         if self.failure is not None:
-            changed["role"] = "stopped"
+            overrides["role"] = "stopped"
         if reported.archive_lag == 0 and machine.revision > reported.revision:
-            changed["archive_lag"] = LEAST_LAG  # the report is older than the last write
+            overrides["archive_lag"] = LEAST_LAG  # the report is older than the last write
         if self.is_readable:
-            changed |= {
+            overrides |= {
                 "commit_index": max(reported.commit_index, machine.applied_index),
                 "applied_index": machine.applied_index,
                 "revision": machine.shown_revision,
@@ -203,14 +205,16 @@ class RemoteCopy(DictCopy):
                 "waiting": machine.coordination.locks.waiters,
                 "expired": machine.coordination.expired,
             }
-        return self._with_faults(self.link.own_status(replace(reported, **changed)))
+        return self._with_faults(self.link.own_status(replace(reported, **overrides)))
 
     # -- the copy's thread --------------------------------------------------------------------------------------------
 
     @override
     def step(self) -> None:
+        """Check the link, and then do the work of the calls, locks, leases, writes, reads and watches, in this
+        order."""
         self.link.step()
-        self.step_end.stepping = get_ident()
+        self.step_end.stepping = get_ident()  # delays wake-ups until `step_end.end()`
         try:
             self._answer_calls()
             if self.read_only is None:
@@ -262,8 +266,8 @@ class RemoteCopy(DictCopy):
 
     def on_disconnected(self) -> None:
         """Drop the part of the state that has arrived so far."""
-        self._state = None
-        self._rows = []
+        self._state_header = None
+        self._state_rows = []
 
     def on_message(self, message: msg.ForCopy) -> None:
         """Handle a message from the node. Raises `WireError` if it is out of order."""
@@ -281,10 +285,10 @@ class RemoteCopy(DictCopy):
                 self._report()
                 self.proposals.waiting = True  # the route may have changed
             case msg.StateHeader():
-                self._state = message
-                self._rows = []
+                self._state_header = message
+                self._state_rows = []
             case msg.Rows(rows, last):
-                self._rows += rows
+                self._state_rows += rows
                 if last:
                     self._load()
             case msg.Reply():
@@ -296,7 +300,9 @@ class RemoteCopy(DictCopy):
         """Apply entries that the node has sent."""
         machine = self.machine
         if first != machine.applied_index + 1 or not self.has_state:
-            raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
+            raise WireError(
+                "protocol", f"the node has sent log entry {first}, but this copy is at entry {machine.applied_index}"
+            )
         for index, command in enumerate(commands, first):
             outcome = machine.apply(index, command)
             if outcome is not None:
@@ -306,26 +312,26 @@ class RemoteCopy(DictCopy):
 
     def _load(self) -> None:
         """Replace this copy with the state that has just arrived in full."""
-        state = self._state
+        header = self._state_header
         machine = self.machine
-        if state is None or (self.has_state and state.index < machine.applied_index):
-            raise WireError("protocol", "a state that is older than this copy")
+        if header is None or (self.has_state and header.index < machine.applied_index):
+            raise WireError("protocol", "the node has sent a state that is older than this process's copy")
         loaded = LoadedState(
-            self._rows,
-            ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in state.sessions),
-            index=state.index,
-            revision=state.revision,
-            next_position=state.next_position,
-            system_rows=state.kept.items(),
+            self._state_rows,
+            ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in header.sessions),
+            index=header.index,
+            revision=header.revision,
+            next_position=header.next_position,
+            system_rows=header.kept.items(),
             has_digest=False,  # only members compare their digests
         )
         machine.restore(loaded)
         self.on_snapshot_installed()
         self._report()  # the node keeps all log entries after this state until it gets this report
         self.has_state = True
-        # Last, so that a caller who waits for the copy sees no gap.
-        self._state = None
-        self._rows = []
+        # Reset these only now, so that a waiting caller always finds either `is_receiving_state` or `has_state` true.
+        self._state_header = None
+        self._state_rows = []
 
     def _report(self) -> None:
         """Tell the node about this process's watchers and writes, and what it has applied."""
@@ -339,7 +345,7 @@ class RemoteCopy(DictCopy):
     def stop(self, failure: ReplidictError) -> None:
         self.stuck = None
         self.fail_calls(failure)
-        self.step_end.stepping = get_ident()
+        self.step_end.stepping = get_ident()  # delays wake-ups until `step_end.end()`
         self._refuse_calls(failure)
         # `leave` answers the pending read index requests, so call it before `reads.stop`, which discards them.
         self.link.leave()

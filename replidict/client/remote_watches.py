@@ -65,11 +65,11 @@ class _WatchHistory(History):
     def add(self, events: tuple[WatchEvent, ...], is_catching_up: bool) -> None:
         """Keep the changes of an update, and drop those that the reader has passed. If the watch is catching up, raise
         the limits to fit these changes, because the node's history may be longer than this one."""
-        passed = self.cursor.revision  # if this is from another cluster, the cursor will go back
-        while self._first < self.end and self.batch(self._first)[-1].revision <= passed <= self.announced:
+        reader_revision = self.cursor.revision  # above `announced` if it is from another cluster: drop nothing then
+        while self._first < self.end and self.batch(self._first)[-1].revision <= reader_revision <= self.announced:
             self._drop_first()
         if is_catching_up:
-            size = sum(BATCH_BYTES + CHANGE_BYTES + len(each.key) + len(each.previous or b"") for each in events)
+            size = sum(BATCH_BYTES + CHANGE_BYTES + len(event.key) + len(event.previous or b"") for event in events)
             self._most_entries = max(self._most_entries, self._options.history_entries + len(events))
             self.most_bytes = max(self.most_bytes, self._options.history_bytes + size)
         self.keep(events)
@@ -118,23 +118,23 @@ class RemoteWatches:
 
     def take_new(self) -> list[msg.Watched]:
         """Describe the new watches for the node."""
-        return self._described([self.new.popleft() for _ in range(len(self.new))])
+        return self._describe([self.new.popleft() for _ in range(len(self.new))])
 
     def take_all(self) -> list[msg.Watched]:
         """Describe all watches for a new node. Each continues after the revision that it had reached."""
         known = list(self._histories)
         new = [self.new.popleft() for _ in range(len(self.new))]
-        return self._described(dict.fromkeys([*known, *new]))
+        return self._describe(dict.fromkeys([*known, *new]))
 
-    def _described(self, numbers: Iterable[int]) -> list[msg.Watched]:
-        found = []
+    def _describe(self, numbers: Iterable[int]) -> list[msg.Watched]:
+        descriptions = []
         for number in numbers:
             if (history := self._histories.get(number)) is not None and not history.is_described:
                 history.is_described = True
                 interest = history.cursor.interest
                 prefix = None if interest.prefix is None else pack_text(interest.prefix)
-                found.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.wanted))
-        return found
+                descriptions.append(msg.Watched(number, interest.encoded, prefix, history.announced, history.wanted))
+        return descriptions
 
     def take_closed(self) -> list[int]:
         """Forget the watches that were closed, and return their numbers."""
@@ -144,19 +144,21 @@ class RemoteWatches:
         return numbers
 
     def on_update(self, confirmed: list[Watching], events: list[WatchEvent], revision: int) -> None:
-        """Apply an update. The events come first, so that no cursor moves on to `revision` without them."""
-        for number, of_watch in groupby(events, attrgetter("watch")):
+        """Apply an update: add its events to their watches, and advance all confirmed watches to `revision`. The events
+        come first, so that no cursor skips them. `confirmed` lists the watches that the node has just begun to
+        serve."""
+        for number, watch_events in groupby(events, attrgetter("watch")):
             if (history := self._histories.get(number)) is not None:
-                history.add(tuple(of_watch), is_catching_up=history.reached is not self._reached)
+                history.add(tuple(watch_events), is_catching_up=history.reached is not self._reached)
                 self._changed.append(history)
-        for each in confirmed:
-            if (history := self._histories.get(each.watch)) is not None and each.oldest is not None:
-                history.skip_to(revision, each.oldest)
+        for confirmation in confirmed:
+            if (history := self._histories.get(confirmation.watch)) is not None and confirmation.oldest is not None:
+                history.skip_to(revision, confirmation.oldest)  # the node no longer has the changes that it needs
                 self._changed.append(history)
         self._reached.revision = revision
-        for each in confirmed:
-            if (history := self._histories.get(each.watch)) is not None:
-                history.reached = self._reached
+        for confirmation in confirmed:
+            if (history := self._histories.get(confirmation.watch)) is not None:
+                history.reached = self._reached  # shared, so that later updates advance this watch, too
                 history.wanted = 0
 
     def on_disconnected(self) -> None:

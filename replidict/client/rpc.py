@@ -138,38 +138,42 @@ class Client:
         self._ids = 0
         self._answers: deque[msg.Answer] = deque()
         deadline = clock() + timeout
-        failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
+        failure: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
         targets: Sequence[Target | Path] = _targets(address, *split_address(address), deadline) if at is None else [at]
-        for tried, target in enumerate(targets):
+        for tried_count, target in enumerate(targets):
             now = clock()
             try:
                 # leave time for the other addresses if this one does not answer
-                self._connect_retrying(target, now + (deadline - now) / (len(targets) - tried))
+                self._connect_retrying(target, now + (deadline - now) / (len(targets) - tried_count))
                 self._target = target
                 return
             except ReplidictError as error:
-                if isinstance(failed, UnreachableError):  # prefer the error of an address that answered
-                    failed = error
-        raise failed
+                if isinstance(failure, UnreachableError):  # prefer the error of an address that answered
+                    failure = error
+        raise failure
 
     def _connect_retrying(self, target: Target | Path, deadline: float) -> None:
         """Connect, and try again while the node may merely lag behind the creation of this client's token."""
-        behind: _BehindError | None = None
+        behind_error: _BehindError | None = None
         while True:
             try:
                 return self._connect(target, deadline)
             except _BehindError as error:  # the node has waited before it sent this, so no pause is needed
-                behind = error
+                behind_error = error
             except UnreachableError as error:
-                if behind is None or not isinstance(error.__cause__, TimeoutError):
+                if behind_error is None or not isinstance(error.__cause__, TimeoutError):
                     raise
-                raise behind from None
+                raise behind_error from None  # time ran out during a retry, so report why it was retried
 
     def _connect(self, target: Target | Path, deadline: float) -> None:
         """Open the socket, perform the handshake, and record what the node says about itself."""
         with ExitStack() as if_it_fails:
             try:
-                sock = _call_locally(target, deadline) if isinstance(target, Path) else _call(target, deadline)
+                sock = (
+                    _open_unix_socket(target, deadline)
+                    if isinstance(target, Path)
+                    else _open_tcp_socket(target, deadline)
+                )
                 self._socket = if_it_fails.enter_context(sock)
                 self._session = WireSession(
                     NodeIdentity("", "", ""),
@@ -185,12 +189,12 @@ class Client:
                     self._flush(deadline)
             except WireError as error:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-                kind = _BehindError if error.code == "behind" else error_class(error)
-                raise kind(text) from error
+                error_type = _BehindError if error.code == "behind" else error_class(error)
+                raise error_type(text) from error
             except OSError as error:
                 reraise_signal()
-                late = isinstance(error, TimeoutError)
-                why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
+                timed_out = isinstance(error, TimeoutError)
+                why = f"no answer within {self.timeout:g} s" if timed_out else reason(error)
                 raise UnreachableError(
                     f"no connection to {self.address}: {why}: check the address, and that a node is running there"
                 ) from error
@@ -207,7 +211,7 @@ class Client:
     ) -> Result:
         """Send a request, and return the answer. Raises the error that the node reports."""
         request = self._send(kind, *args, **kwargs)
-        reply = self._next(request, clock() + request.timeout + GRACE)
+        reply = self._next_answer(request, clock() + request.timeout + GRACE)
         assert isinstance(reply, request.answer)
         return cast(Result, reply)
 
@@ -221,7 +225,7 @@ class Client:
         request = self._send(kind, *args, **kwargs)
         try:
             while True:
-                reply = self._next(request, inf)
+                reply = self._next_answer(request, inf)
                 if isinstance(reply, msg.DoneAnswer | msg.EventsAnswer) and reply.warning:
                     self.warn(reply.warning)
                 if isinstance(reply, msg.DoneAnswer):
@@ -236,12 +240,12 @@ class Client:
         uses a connection of its own, so that it neither waits behind other answers nor disturbs them."""
         try:
             with Client(self.address, security=self._security, timeout=seconds, at=self._target) as client:
-                if self.has_token:  # it may be unable to read any key
-                    list(client.stream(msg.ListKeysRequest, "", None, 0, linearizable=True))
+                if self.has_token:  # the token may not allow reading any key, so list zero keys instead
+                    list(client.stream(msg.ListKeysRequest, "", after=None, limit=0, linearizable=True))
                 else:
                     client.request(msg.GetRequest, encode_key(""), linearizable=True)
         except ReplidictError as error:
-            return not isinstance(error, ReadTimeout | UnreachableError)
+            return not isinstance(error, ReadTimeout | UnreachableError)  # other errors don't show that it is behind
         return True
 
     def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
@@ -280,11 +284,12 @@ class Client:
             self._socket.close()
 
     def _send(self, kind: Callable[..., Any], /, *args: object, **kwargs: object) -> msg.Request:
+        """Create a request of this kind with the next id, send it, and return it."""
         if self._closed is not None:
             errors.raise_copy(self._closed)
         self._ids += 1
         request: msg.Request = kind(self._ids, min(max(self.timeout, 0.0), msg.TIMEOUT_MAX), *args, **kwargs)
-        if request.since > self.level:
+        if request.since > self.level:  # the request needs a higher feature level than the node has
             assert self._session.peer is not None
             raise ReplidictError(
                 f"{self.address} runs replidict {self._session.peer.release.version}, which can't do this, so nothing "
@@ -298,7 +303,11 @@ class Client:
             self._socket.sendall(framed, NO_SIGPIPE)
         except BaseException as error:  # the request has no effect, because the node ignores an incomplete frame
             if isinstance(error, OSError) and not from_signal(error):
-                self._fail_request(request, f"lost while {len(framed)} bytes were sent: {reason(error)}", NotCommitted)
+                self._fail_request(
+                    request,
+                    f"the connection was lost while {len(framed)} bytes were being sent: {reason(error)}",
+                    NotCommitted,
+                )
             self.close()
             raise
         return request
@@ -308,17 +317,19 @@ class Client:
         idle. If the node has sent a reason, the error contains it."""
         try:
             while True:
-                self._receive(None)
+                self._receive(deadline=None)
         except BlockingIOError:
-            pass
+            pass  # everything that has arrived was read
         except (OSError, WireError) as error:
             reraise_signal()
             if not self._answers:
-                self._fail_request(request, f"lost before this was asked: {reason(error)}", NotCommitted)
-        if self._answers:
-            self._next(request, 0.0)
+                self._fail_request(
+                    request, f"the connection was lost before the request was sent: {reason(error)}", NotCommitted
+                )
+        if self._answers:  # no request is pending, so this can only be the node's reason to disconnect: raise it
+            self._next_answer(request, deadline=0.0)
 
-    def _next(self, request: msg.Request, deadline: float) -> msg.Answer:
+    def _next_answer(self, request: msg.Request, deadline: float) -> msg.Answer:
         """Return the next answer to a request, or raise the error that it reports."""
         while not self._answers:
             self.meanwhile()
@@ -326,11 +337,11 @@ class Client:
                 self._receive(min(deadline, clock() + SILENCE))
             except TimeoutError:
                 reraise_signal()
-                self._fail_request(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
+                self._fail_request(request, "the request timed out", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
                 reraise_signal()
                 if not self._answers:
-                    self._fail_request(request, f"lost: {reason(error)}", OutcomeUnknown)
+                    self._fail_request(request, f"the connection was lost: {reason(error)}", OutcomeUnknown)
         reply = self._answers.popleft()
         if isinstance(reply, msg.FailedAnswer):
             failure = unpack(reply.error, reply.text, reply.numbers)
@@ -346,16 +357,16 @@ class Client:
         self,
         request: msg.Request,
         why: str,
-        of_writes: type[NotCommitted | OutcomeUnknown],
-        of_reads: type[ReplidictError] = UnreachableError,
+        write_error: type[NotCommitted | OutcomeUnknown],
+        read_error: type[ReplidictError] = UnreachableError,
     ) -> NoReturn:
-        """Close the connection after an unanswered request. Raises `of_writes` for a write, and `of_reads` for any
+        """Close the connection after an unanswered request. Raises `write_error` for a write, and `read_error` for any
         other request."""
-        self._end(UnreachableError(f"lost the connection to {self.address}: {why}"))
+        self._end(UnreachableError(f"this client is disconnected from {self.address}: {why}"))
         if not isinstance(request, msg.WriteRequest):
-            raise of_reads(f"no answer from {self.address}: {why}")
-        means = "may or may not be done" if of_writes is OutcomeUnknown else "is not done"
-        raise of_writes(f"no answer from {self.address}: {why}. What was asked {means}")
+            raise read_error(f"no answer from {self.address}: {why}")
+        consequence = "may or may not have taken effect" if write_error is OutcomeUnknown else "had no effect"
+        raise write_error(f"no answer from {self.address}: {why}. The request {consequence}")
 
     # -- the socket ---------------------------------------------------------------------------------------------------
 
@@ -365,7 +376,7 @@ class Client:
         Blocks until `deadline`; with None, it doesn't block. Raises `OSError` on timeout or connection loss, and
         `WireError` if the node sent an error or invalid data.
         """
-        self._socket.settimeout(0 if deadline is None else _left(deadline))
+        self._socket.settimeout(0 if deadline is None else _time_left(deadline))
         with interruptible(self._socket):
             data = self._socket.recv(READ_BYTES)
         if not data:
@@ -381,13 +392,13 @@ class Client:
     def _flush(self, deadline: float) -> None:
         """Send what the session has queued, such as parts of the handshake."""
         if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
-            self._socket.settimeout(_left(deadline))
+            self._socket.settimeout(_time_left(deadline))
             self._socket.sendall(out, NO_SIGPIPE)
 
 
-def _call(target: Target, deadline: float) -> socket.socket:
+def _open_tcp_socket(target: Target, deadline: float) -> socket.socket:
     with closed_on_error(socket.socket(target[0], socket.SOCK_STREAM)) as sock:
-        sock.settimeout(_left(deadline))
+        sock.settimeout(_time_left(deadline))
         with interruptible(sock):
             sock.connect(target[1])
         connected(sock)  # raises if this socket is connected to itself
@@ -395,9 +406,9 @@ def _call(target: Target, deadline: float) -> socket.socket:
     return sock
 
 
-def _call_locally(directory: Path, deadline: float) -> socket.socket:
+def _open_unix_socket(directory: Path, deadline: float) -> socket.socket:
     with closed_on_error(unix.call(directory)) as sock:
-        if not unix.ask(sock, copy_messages.encode(copy_messages.BecomeClient()), _left(deadline)):
+        if not unix.ask(sock, copy_messages.encode(copy_messages.BecomeClient()), _time_left(deadline)):
             raise UnreachableError(
                 f"the node of {directory} has closed the connection. If it runs a release before 0.7.0, stop all "
                 "programs that share it, then start them with this one"
@@ -405,7 +416,7 @@ def _call_locally(directory: Path, deadline: float) -> socket.socket:
     return sock
 
 
-def _left(deadline: float) -> float:
+def _time_left(deadline: float) -> float:
     """Return the seconds left until a deadline. Raises `TimeoutError` if it has passed."""
     left = deadline - clock()
     if left <= 0:
@@ -440,19 +451,19 @@ def first_current(addresses: list[str], security: Security, timeout: float) -> C
     """Return a client of the first node that is current or, if there is none, of the first that answers. The machines
     behind these addresses are tried in order, for about `timeout` seconds in total. Raises the errors of `Client`."""
     deadline = clock() + timeout
-    failed: list[ReplidictError] = []
-    hosts = _hosts(addresses, timeout / len(addresses), failed)
+    failures: list[ReplidictError] = []
+    hosts = _hosts(addresses, timeout / len(addresses), failures)
     fallback: Client | None = None
-    for tried, (address, target) in enumerate(hosts):
-        left = max(deadline - clock(), 0.0) / (len(hosts) - tried)  # leave time for the others
+    for tried_count, (address, target) in enumerate(hosts):
+        time_share = max(deadline - clock(), 0.0) / (len(hosts) - tried_count)  # leave time for the others
         try:
-            client = Client(address, security=security, timeout=left if len(hosts) > 1 else timeout, at=target)
+            client = Client(address, security=security, timeout=time_share if len(hosts) > 1 else timeout, at=target)
         except ReplidictError as error:
-            failed.append(error)
+            failures.append(error)
             continue
         client.timeout = timeout
-        is_only_choice = fallback is None and tried == len(hosts) - 1
-        if is_only_choice or client.is_current(min(CURRENT_WITHIN, left)):
+        is_only_choice = fallback is None and tried_count == len(hosts) - 1
+        if is_only_choice or client.is_current(min(CURRENT_WITHIN, time_share)):
             if fallback is not None:
                 fallback.close()
             return client
@@ -462,19 +473,20 @@ def first_current(addresses: list[str], security: Security, timeout: float) -> C
             client.close()
     if fallback is not None:
         return fallback
-    answered = (error for error in failed if not isinstance(error, UnreachableError))
-    raise next(answered, UnreachableError("; ".join(dict.fromkeys(map(str, failed)))))
+    node_errors = (error for error in failures if not isinstance(error, UnreachableError))
+    # Prefer the error of a node that has answered, such as a rejected secret.
+    raise next(node_errors, UnreachableError("; ".join(dict.fromkeys(map(str, failures)))))
 
 
-def _hosts(addresses: list[str], seconds: float, failed: list[ReplidictError]) -> list[tuple[str, Target | None]]:
-    """Return the machines behind these addresses. Each lookup may take `seconds`, and adds any error to `failed`."""
+def _hosts(addresses: list[str], seconds: float, failures: list[ReplidictError]) -> list[tuple[str, Target | None]]:
+    """Return the machines behind these addresses. Each lookup may take `seconds`, and adds any error to `failures`."""
     hosts: list[tuple[str, Target | None]] = []
     for address in addresses:
         host, port = split_address(address)
         try:
             targets = [None] if numeric(host, port) else _targets(address, host, port, clock() + seconds)
         except UnreachableError as error:
-            failed.append(error)
+            failures.append(error)
         else:
             hosts += [(address, target) for target in targets]
     return hosts
@@ -522,25 +534,27 @@ def follow(
     error is raised.
     """
     client = connect()
-    given = client.address
+    first_address = client.address
     cluster_id = client.cluster_id
     members: list[str] = []
     check_at = clock() + CHECK_EVERY
 
     def connect_to(address: str) -> Client:
-        found = connect(address)
-        if address != given and found.cluster_id != cluster_id:  # a learned address may mean another machine here
-            found.close()
+        new_client = connect(address)
+        if (
+            address != first_address and new_client.cluster_id != cluster_id
+        ):  # a learned address may mean another machine here
+            new_client.close()
             raise UnreachableError(f"{address} belongs to another cluster")
-        return found
+        return new_client
 
     def candidates() -> list[str]:
         return [each for each in dict.fromkeys([*addresses, *members]) if each != client.address]
 
-    def check() -> None:
+    def switch_if_behind() -> None:
         nonlocal check_at
         if clock() >= check_at and (nodes := candidates()):
-            if not client.is_current(2 * CURRENT_WITHIN) and (better := _current_one(connect_to, nodes)):
+            if not client.is_current(2 * CURRENT_WITHIN) and (better := _first_current_of(connect_to, nodes)):
                 raise _BetterNode(better)
             check_at = clock() + CHECK_EVERY
 
@@ -549,23 +563,23 @@ def follow(
             try:
                 members = _others(client, members)
                 events: list[msg.EncodedEvent] = []
-                client.meanwhile = check
+                client.meanwhile = switch_if_behind
                 for part in client.stream(msg.WatchRequest, key, prefix, after):
                     events += part.events
                     if part.last:
                         after = part.revision
                         yield Seen(after, events)
                         events = []
-            except _BetterNode as found:
+            except _BetterNode as switch:
                 why = f"{client.address} is cut off from its cluster, or far behind it"
-                following = found.client
+                next_client = switch.client
             except ReplidictError as error:
                 if not client.lost or isinstance(error, AccessDenied):
                     raise
-                nodes = list(dict.fromkeys([*candidates(), client.address, given]))
+                nodes = list(dict.fromkeys([*candidates(), client.address, first_address]))
                 why = str(error)
-                following = _reconnect(connect_to, nodes, client.timeout, error)
-        client = following
+                next_client = _reconnect(connect_to, nodes, client.timeout, error)
+        client = next_client
         check_at = clock() + CHECK_EVERY
         moved(why, client.address)
 
@@ -577,7 +591,7 @@ class _BetterNode(Exception):
         self.client = client
 
 
-def _current_one(connect: Callable[[str], Client], nodes: list[str]) -> Client | None:
+def _first_current_of(connect: Callable[[str], Client], nodes: list[str]) -> Client | None:
     for node in nodes:
         with suppress(ReplidictError):
             if (client := connect(node)).is_current(CURRENT_WITHIN):
@@ -589,29 +603,29 @@ def _current_one(connect: Callable[[str], Client], nodes: list[str]) -> Client |
 def _others(client: Client, known: list[str]) -> list[str]:
     """Return the addresses of all other members in random order, or `known` if the node can't list them now."""
     try:
-        found = client.request(msg.GetMembersRequest).members
+        members = client.request(msg.GetMembersRequest).members
     except ReplidictError:
         if client.lost:
             raise
         return known
-    own = client.address, client.node_address
-    others = [member.address for member in found if ":" in member.address and member.address not in own]
+    own_addresses = client.address, client.node_address
+    others = [member.address for member in members if ":" in member.address and member.address not in own_addresses]
     return random.sample(others, len(others))
 
 
 def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
     """Try the nodes in turn until one accepts, for about `timeout` seconds. `why` is what ended the last connection."""
     deadline = clock() + timeout
-    kind: type[ReplidictError] = UnreachableError
+    error_type: type[ReplidictError] = UnreachableError
     while True:
         for node in nodes:
             try:
                 return connect(node)
             except SecurityError as error:
-                kind = type(error)
+                error_type = type(error)
                 why = error
             except ReplidictError:
                 continue
         if clock() >= deadline:
-            raise kind(f"no member can be reached within {timeout:g} s, of {', '.join(nodes)}; {why}")
+            raise error_type(f"no member can be reached within {timeout:g} s (tried {', '.join(nodes)}); {why}")
         time.sleep(PAUSE)

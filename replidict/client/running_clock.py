@@ -49,9 +49,10 @@ class RunningClock:
             return self._step_due - self.paused
         if moment >= self._resumed_at:
             return moment - self.paused
-        next_stop = inf
+        # Find the last pause that ended before the moment. A moment within a pause counts as that pause's beginning.
+        next_pause_began = inf
         for pause in reversed(self._pauses):
             if moment >= pause.ended_at:
-                return min(pause.stopped_at + moment - pause.ended_at, next_stop)
-            next_stop = pause.stopped_at
-        return next_stop  # an older moment counts as the oldest one that is known
+                return min(pause.stopped_at + moment - pause.ended_at, next_pause_began)
+            next_pause_began = pause.stopped_at
+        return next_pause_began  # an older moment counts as the oldest one that is known

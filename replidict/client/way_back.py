@@ -47,46 +47,50 @@ class _Probe:
         self._began_at = clock()
         self._health = NodeHealth()
         self._is_introduced = False
-        self._asked_at: float | None = None  # when the message was sent whose pong is awaited
-        self._led_since = inf
+        self._ping_sent_at: float | None = None  # when the message was sent whose pong is awaited
+        self._has_leader_since = inf
 
     def step(self, hello: Callable[[], msg.Connect], now: float) -> None:
-        """Send the next message. Raises `ReplidictError` if the host has failed."""
+        """Once the connection is open, send the hello, and then a ping whenever the last message was answered. Raises
+        `ReplidictError` if the host is too slow."""
         if now >= self._began_at + LONGEST_PROBE:
             raise ReplidictError("the probe has taken too long")
-        if self._asked_at is not None and now > self._asked_at + PROMPT:
+        if self._ping_sent_at is not None and now > self._ping_sent_at + PROMPT:
             raise ReplidictError("it is slow")
         if not self.connection.is_open():
             if now >= self._began_at + ATTEMPT_TIMEOUT:
                 raise ReplidictError("it doesn't answer")
-        elif self._asked_at is None:
-            self._asked_at = now
+        elif self._ping_sent_at is None:
+            self._ping_sent_at = now
             self.connection.send(msg.encode(msg.Ping(now) if self._is_introduced else hello()))
             self._is_introduced = True
 
     def _on_message(self, body: bytearray) -> None:
+        """Handle a message from the probed node. Raises `WireError`, which ends the probe, if the node is unfit."""
         match message := decoded(msg.decode_to_connected, body):
             case msg.AttachRefused(why) | msg.TokenEnded(why):
                 raise WireError("refused", why)
             case msg.NodeStatus(route=None):
                 raise WireError("closed", "it has no leader")
             case msg.NodeStatus():
-                self._led_since = min(self._led_since, self._clock())
+                self._has_leader_since = min(self._has_leader_since, self._clock())
             case msg.Reply():
                 self._health.on_read_index(message.index)
             case msg.Pong():
                 self._on_pong(message)
 
     def _on_pong(self, pong: msg.Pong) -> None:
+        """Judge the node by its answer to a ping. It passes once it is current and has had a leader for
+        `PROBE_SECONDS`."""
         now = self._clock()
         health = self._health
         health.on_pong(pong, pong.echo, now)
-        self._asked_at = None
+        self._ping_sent_at = None
         if now - pong.echo > PROMPT or health.lag > PROMPT:
             raise WireError("closed", "it is slow or behind")
         if health.needs_read_index:
-            self.connection.send(msg.encode(msg.AskIndex(0)))
-        if self.passed_at is None and health.is_current and now >= self._led_since + PROBE_SECONDS:
+            self.connection.send(msg.encode(msg.AskIndex(number=0)))
+        if self.passed_at is None and health.is_current and now >= self._has_leader_since + PROBE_SECONDS:
             self.passed_at = pong.applied
 
 
@@ -114,8 +118,9 @@ class WayBack:
     def step(
         self, hello: Callable[[], msg.Connect], applied: int, *, may_move: bool
     ) -> tuple[Host, DialedConnection] | None:
-        """Go on with the probes, and return an open connection once the process should move. Call this with each ping
-        to a host that was not given. `hello` introduces a probe, and `applied` is the index of the process's copy."""
+        """Probe the hosts that the program gave. Once one has proved healthy and the process may move, return it with
+        an open connection. Call this with each ping to any other host. `hello` creates a probe's first message, and
+        `applied` is the last index that the process's copy has applied."""
         try:
             probe = self._probe or self._begin_probe()
             if probe is None:
@@ -127,7 +132,7 @@ class WayBack:
             connection = self._connection or self._dialer.dial(host.address, host.target, self._on_message)
             self._connection = connection
             if connection.is_open() and may_move and applied >= probe.passed_at:
-                self._connection = None
+                self._connection = None  # so that `close` ends only the probe
                 self.close()
                 return host, connection
         except ReplidictError:  # the process has a node, so it only has to try again later

@@ -41,7 +41,7 @@ def is_current(copy: DictCopy) -> bool:
     key that has expired."""
     if copy.failure is not None:
         raise_copy(copy.failure)
-    if copy.proposals.doubt is not copy.proposals.settled:
+    if copy.proposals.doubt is not copy.proposals.settled:  # an abandoned write may still be applied
         return False
     expiry_clock = copy.machine.coordination.clock
     if expiry_clock.deadlines and expiry_clock.is_due(copy.cluster_clock.now()):
@@ -115,34 +115,34 @@ def submit_read(copy: DictCopy, read: Read, seconds: float) -> None:
     """
     proposals = copy.proposals
     doubt = proposals.doubt
-    if doubt is proposals.settled:
+    if doubt is proposals.settled:  # no abandoned write may still be applied
         copy.reads.submit(read)
         return
 
     def answered() -> None:
-        if isinstance(nothing.error, NotCommitted):
-            read.answer(nothing.error)
+        if isinstance(empty_write.error, NotCommitted):
+            read.answer(empty_write.error)
         else:
-            proposals.settled = doubt
+            proposals.settled = doubt  # the outcomes of the writes abandoned before this call are final now
             copy.reads.submit(read)
 
-    nothing = Write(NOTHING.operation, NOTHING.size, answered)
-    proposals.submit(nothing)
-    proposals.expire(nothing, seconds)
+    empty_write = Write(NOTHING.operation, NOTHING.size, answered)
+    proposals.submit(empty_write)
+    proposals.expire(empty_write, seconds)
 
 
-def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:
+def given_up(copy: DictCopy, write: Write, seconds: float) -> ReplidictError:
     """Abandon a write that was not answered within `seconds`, and return the error for its caller."""
-    if isinstance(submitted.operation, JOB_ENDINGS) and copy.proposals.is_overloaded:
+    if isinstance(write.operation, JOB_ENDINGS) and copy.proposals.is_overloaded:
         # Keep this write queued, or the job would run again and add to the load.
-        copy.proposals.detach(submitted, inf)
+        copy.proposals.detach(write, inf)
         return OutcomeUnknown(
             f"the end of this job was not confirmed within {rounded(seconds)} s. It will be recorded after this "
             f"process's earlier writes, if the dict stays open. It waits because {copy.proposals.why_behind()}"
         )
-    was_never_sent = copy.proposals.give_up(submitted)
+    was_never_sent = copy.proposals.give_up(write)
     if was_never_sent:
-        return _not_sent(copy, submitted, seconds)
+        return _not_sent(copy, write, seconds)
     return _not_confirmed(copy, seconds)
 
 
@@ -159,10 +159,10 @@ def _not_sent(copy: DictCopy, write: Write, seconds: float) -> NotCommitted:
             f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: it "
             f"waited behind earlier writes. Unless the cluster or the network is overloaded, check {copy.needed}"
         )
-    log = "" if copy.status().waiting_for else ", and look in this node's log for refused connections"
+    log_advice = "" if copy.status().waiting_for else ", and look in this node's log for refused connections"
     return NotCommitted(
         f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
-        f"applied and never will be. Check {copy.needed}{log}"
+        f"applied and never will be. Check {copy.needed}{log_advice}"
     )
 
 
@@ -174,8 +174,8 @@ def _not_confirmed(copy: DictCopy, seconds: float) -> OutcomeUnknown:
             "applied. To find out, read from the same dict with linearizable=True, before you close it"
         )
     status = copy.status()
-    link = f". First check {copy.needed}" if status.unreachable_leader or status.waiting_for else ""
+    advice = f". First check {copy.needed}" if status.unreachable_leader or status.waiting_for else ""
     return OutcomeUnknown(
         f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
-        f"applied. To find out, read from the same dict with linearizable=True, before you close it{link}"
+        f"applied. To find out, read from the same dict with linearizable=True, before you close it{advice}"
     )

@@ -76,30 +76,32 @@ class Congestion:
         self.round_trip = 0.0
         """The latency of the command that opened the session, or of a later one that was faster."""
         self._base_latency = inf
-        self._fastest = inf
+        self._lowest_latency = inf
         self._latencies = deque([0.0] * SAMPLES, SAMPLES)
-        self._expected = 0.0
-        self._sent_at = -inf
+        self._expected_latency = 0.0
+        self._full_batch_sent_at = -inf
         self._behind_since = -inf
         self._dropped_at = -inf
 
-    def measure(self, size: int, writes: int, sent_at: float, now: float, queued_since: float, timeout: float) -> None:
+    def measure(
+        self, size: int, write_count: int, sent_at: float, now: float, queued_since: float, timeout: float
+    ) -> None:
         """Learn from a batch that has just been confirmed: adjust the size limit, and decide whether the process is
         behind. `queued_since` is when the oldest queued write was made, and `timeout` is how long the queued writes may
         take."""
         latency = max(now - sent_at, 1e-6)
-        if latency < self._base_latency or size <= SMALL_BYTES or writes == 1:
+        if latency < self._base_latency or size <= SMALL_BYTES or write_count == 1:
             self._base_latency = latency
-        self._fastest = min(self._fastest, latency)
+        self._lowest_latency = min(self._lowest_latency, latency)
         self.round_trip = min(self.round_trip, latency)
         self._resize(size, latency, self._target_latency(timeout))
         self._latencies.append(latency)
         if queued_since <= sent_at:  # a write was already queued when this batch was sent, and didn't fit into it
-            self._sent_at = sent_at
+            self._full_batch_sent_at = sent_at
             if now >= self.behind_until:
                 self._behind_since = now
-            self._expected = sorted(self._latencies)[SAMPLES // 2]
-            self.behind_until = now + 2 * self._expected + LONGEST_TARGET
+            self._expected_latency = sorted(self._latencies)[SAMPLES // 2]
+            self.behind_until = now + 2 * self._expected_latency + LONGEST_TARGET
         else:
             self.behind_until = -inf
 
@@ -108,7 +110,7 @@ class Congestion:
         only if no batch has ever been that fast."""
         limit = 2 * LONGEST_TARGET if timeout >= LONG_TIMEOUT else LONGEST_TARGET
         target = min(self._base_latency + QUEUEING, limit)
-        return max(target, self._fastest + QUEUEING)
+        return max(target, self._lowest_latency + QUEUEING)
 
     def _resize(self, size: int, latency: float, target: float) -> None:
         """Adjust `batch_bytes` after a batch of `size` bytes has taken `latency` seconds."""
@@ -117,33 +119,35 @@ class Congestion:
         if delay < UNNOTICED:  # the batch took hardly longer than an empty command, so grow faster
             fast_growth = UNNOTICED / max(delay, UNNOTICED / FASTEST_GROWTH)
             growth = max(growth, fast_growth)
-        fitting = min(int(size * growth) + STEP_BYTES, self._most_bytes)
+        estimate = min(int(size * growth) + STEP_BYTES, self._most_bytes)  # the size that should meet the target
         if latency > target:
-            self.batch_bytes = min(self.batch_bytes, fitting)
+            self.batch_bytes = min(self.batch_bytes, estimate)
             return
-        # An increase may be too small to admit another write. So increases add up, to about twice this batch's size.
-        added_up = min(self.batch_bytes + fitting - size, 2 * size + STEP_BYTES, self._most_bytes)
-        self.batch_bytes = max(self.batch_bytes, fitting, added_up)
+        # One increase may be too small for another write to fit, so the next batch would have the same size. Therefore
+        # add each increase to the limit, up to about twice this batch's size.
+        accumulated = min(self.batch_bytes + estimate - size, 2 * size + STEP_BYTES, self._most_bytes)
+        self.batch_bytes = max(self.batch_bytes, estimate, accumulated)
 
     def on_new_route(self) -> None:
         """Forget how slow the previous node or leader was, so that no write is dropped because of it."""
         self._latencies.extend([0.0] * SAMPLES)
         self.behind_until = -inf
 
-    def drops(self, since: float, timeout: float, last_deadline: float, now: float) -> bool:
-        """Decide whether a write that was queued at `since` has too little time left to be sent. `last_deadline` is
+    def drops(self, queued_at: float, timeout: float, last_deadline: float, now: float) -> bool:
+        """Decide whether a write that was queued at `queued_at` has too little time left to be sent. `last_deadline` is
         when the newest queued write times out."""
-        if now >= self.behind_until or since > self._sent_at:
+        if now >= self.behind_until or queued_at > self._full_batch_sent_at:
             return False  # the process is not behind, or this write has not had to wait for a whole batch
-        share = MOST_SPARE if MOST_SPARE * timeout <= STALL else max(STALL / timeout, SPARE)
-        spare = share * min(timeout, now - self._behind_since)
-        needed = 2 * self._expected + spare
-        # In a single burst, no later write could take this one's place. So send it as long as it can just make it.
-        newest_is_late_too = last_deadline < now + needed + QUEUEING
+        # A write needs twice the expected latency, plus a safety margin that is a share of its timeout.
+        spare_share = MOST_SPARE if MOST_SPARE * timeout <= STALL else max(STALL / timeout, SPARE)
+        spare_time = spare_share * min(timeout, now - self._behind_since)
+        time_needed = 2 * self._expected_latency + spare_time
+        # In a single burst, no later write could take this one's place. So send it unless it would time out anyway.
+        newest_is_late_too = last_deadline < now + time_needed + QUEUEING
         has_dropped = self._dropped_at >= self._behind_since
         if newest_is_late_too and not has_dropped:
-            needed = BARELY * self._expected
-        is_late = since + timeout < now + needed
+            time_needed = BARELY * self._expected_latency
+        is_late = queued_at + timeout < now + time_needed
         if is_late:
             self._dropped_at = now
         return is_late

@@ -269,8 +269,9 @@ class DictCopy(ABC):
         """Whether this copy's node has never had the cluster's data. Unlike `lacks_data`, this includes a founder."""
 
     def request_fallback(self) -> bool:
-        """Have the copy fall back for a reader whose timeout has ended. Returns False if it must not: it may be older
-        than what readers have seen before, or it has never had the cluster's data and a leader can send it."""
+        """Ask the node's thread to show the unconfirmed copy, because a reader's timeout has ended. Returns False if
+        the copy must stay hidden: it may be older than what readers have seen before, or it has never had the cluster's
+        data and a leader can send it."""
         if self.is_unconfirmed and not self._expects_data:
             self.call(self.fall_back)
             return True
@@ -300,13 +301,13 @@ class DictCopy(ABC):
                 self.check_readable_in_node_thread()
                 return
             seconds = self.timeout if seconds is None else seconds
-            done = WaitLock()
-            done.acquire()
-            with self.awaiting_copy(done.release):
-                is_shown = self.wait(done, True, seconds)
-                if not is_shown and self.request_fallback():
-                    is_shown = self.wait(done, True, FALLBACK_TIME)
-                if not is_shown:
+            became_readable = WaitLock()  # used as an event: the node's thread releases it
+            became_readable.acquire()
+            with self.awaiting_copy(became_readable.release):
+                is_readable = self.wait(became_readable, True, seconds)
+                if not is_readable and self.request_fallback():
+                    is_readable = self.wait(became_readable, True, FALLBACK_TIME)
+                if not is_readable:
                     raise self.copy_timeout(seconds)
         if self.failure is not None:
             raise_copy(self.failure)
@@ -368,7 +369,7 @@ class DictCopy(ABC):
         """Describe the slow link that holds up this process's calls, if one is known."""
 
     def _with_faults(self, status: Status) -> Status:
-        """Add to a status that writes are queued, or that the node is read-only or stuck."""
+        """Return the status with the number of queued writes, and with whether the node is read-only or stuck."""
         if (queued := self.proposals.queued) != status.queued_writes:
             status = replace(status, queued_writes=queued)
         if self.read_only is not None:
@@ -555,13 +556,13 @@ class DictCopy(ABC):
         self._release_calls()
 
     def show_when_confirmed(self, is_confirmed: bool) -> None:
-        """Call this in each step until the copy is confirmed, once it is known to be no older than what readers have
-        seen before."""
+        """Let readers use the copy if a leader has confirmed it, or if they have waited long enough for that. Call this
+        in each step until the copy is confirmed, but only once it is no older than what readers have seen before."""
         if is_confirmed:
             self.show_copy()
         if self.is_readable:
             return
-        if not self.is_unconfirmed:  # however long loading took, the node now needs time to find a leader
+        if not self.is_unconfirmed:  # the first call: loading is over, so the wait for a leader begins now
             self._leader_wait_until = self.consensus.clock() + self._leader_wait
             self.is_unconfirmed = True
         if self.consensus.clock() >= self.fallback_due():
@@ -592,7 +593,7 @@ class DictCopy(ABC):
         return len(status.connected), len(status.peers)
 
     def fall_back(self) -> None:
-        """Show the copy, with a warning, if readers wait only for a leader's confirmation."""
+        """Stop waiting for a leader's confirmation: show the unconfirmed copy to readers, and log a warning."""
         if self.is_unconfirmed and (reads := self.unconfirmed_reads) is not None:
             logger.warning(
                 "%s: no leader has confirmed this node's copy since it was opened, so plain reads may lack keys or "
@@ -640,7 +641,7 @@ class DictCopy(ABC):
         for _ in range(len(self._calls)):
             error = self._calls.popleft().run()
             if isinstance(error, StorageError | RemovedError) or not isinstance(error, Exception | None):
-                raise error
+                raise error  # these errors, and those such as `SystemExit`, stop the node
 
     def _refuse_calls(self, failure: ReplidictError) -> None:
         self._release_calls()

@@ -77,7 +77,7 @@ class _WriteFuture(Future[Any]):
     def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
         super().__init__()
         self._futures = futures
-        self._asked = False  # whether the program has asked for the outcome
+        self._was_retrieved = False  # whether the program has asked for the outcome, or added a callback
         self.set_running_or_notify_cancel()
         self.deadline = clock() + seconds
         self._seconds = seconds
@@ -85,7 +85,7 @@ class _WriteFuture(Future[Any]):
         self._dict = d  # keeps the dict open until the write is done
         self._answered = Latch()
         self.write: Write | None = Write(operation, size, self._on_answer, None, seconds)
-        self._outcomes: dict[str, object] = {}  # at most one item; a dict, because `setdefault` is atomic
+        self._outcome_box: dict[str, object] = {}  # holds the outcome; a dict, because `setdefault` is atomic
         self.is_resolved = False  # set right before the callbacks run
 
     def _on_answer(self) -> None:
@@ -94,7 +94,7 @@ class _WriteFuture(Future[Any]):
 
     @override
     def done(self) -> bool:
-        return bool(self._outcomes)
+        return bool(self._outcome_box)
 
     @override
     def running(self) -> bool:
@@ -102,7 +102,7 @@ class _WriteFuture(Future[Any]):
 
     @override
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
-        self._asked = True
+        self._was_retrieved = True
         super().add_done_callback(fn)
 
     @override
@@ -120,14 +120,14 @@ class _WriteFuture(Future[Any]):
     def _wait(self, timeout: float | None) -> object:
         """Wait for the write, and return its result or error. Raises `TimeoutError` if `timeout` ends before the
         write's own timeout."""
-        self._asked = True
-        left = max(self.deadline - clock(), 0.0)
-        if not self._outcomes and not self._answered.is_set:
+        self._was_retrieved = True
+        time_left = max(self.deadline - clock(), 0.0)
+        if not self._outcome_box and not self._answered.is_set:
             if self._process != process_id():
                 return OutcomeUnknown("this write was made before a fork, so only the parent process gets its result")
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this future is not done")
-            is_answered = self._answered.wait(left if timeout is None else min(left, timeout))
+            is_answered = self._answered.wait(time_left if timeout is None else min(time_left, timeout))
             if not is_answered and clock() < self.deadline:
                 raise TimeoutError
         return self.settle()
@@ -135,9 +135,9 @@ class _WriteFuture(Future[Any]):
     def await_answer(self) -> None:
         """Wait until the write is answered or has timed out, without retrieving its result."""
         if not self._answered.wait(self.deadline - clock()):
-            self.settle()
+            self.settle()  # abandons the write
 
-    def await_while_led(self, at_least_until: float) -> None:
+    def await_while_leader_known(self, at_least_until: float) -> None:
         """Like `await_answer`, but stop waiting as soon as there is no leader and the time `at_least_until` has
         passed."""
         while clock() < self.deadline and (self._futures.copy.has_leader or clock() < at_least_until):
@@ -150,7 +150,7 @@ class _WriteFuture(Future[Any]):
         calls return the same error."""
         write = self.write
         if write is None:
-            return self._outcomes["it"]
+            return self._outcome_box["outcome"]
         if self._answered.is_set:
             try:
                 outcome: object = self._futures.copy.leases.result_of(write)
@@ -158,9 +158,10 @@ class _WriteFuture(Future[Any]):
                 outcome = error
         else:
             outcome = given_up(self._futures.copy, write, self._seconds)
-        outcome = self._outcomes.setdefault("it", outcome)
+        outcome = self._outcome_box.setdefault("outcome", outcome)  # if threads race, the first one wins
+        # Break the reference cycles.
         write.done = lambda: None
-        self.write = None  # this line and the next one break reference cycles
+        self.write = None
         self._dict = None
         return outcome
 
@@ -173,8 +174,8 @@ class _WriteFuture(Future[Any]):
             self.set_result(outcome)
 
     def __del__(self) -> None:
-        outcome = getattr(self, "_outcomes", {}).get("it")  # missing if `__init__` raised
-        if isinstance(outcome, ReplidictError) and not self._asked:
+        outcome = getattr(self, "_outcome_box", {}).get("outcome")  # missing if `__init__` raised
+        if isinstance(outcome, ReplidictError) and not self._was_retrieved:
             self._futures.unchecked.append(outcome)
             self._futures.answered.put(None)
 
@@ -189,10 +190,10 @@ class Futures:
         """Futures whose writes have been answered. A None in the queue just wakes the thread."""
         self.unchecked: deque[ReplidictError] = deque()
         """The errors of failed writes whose futures were dropped before anyone retrieved the result."""
-        self._under_way: deque[_WriteFuture] = deque()
+        self._pending: deque[_WriteFuture] = deque()
         self._log_throttle = LogThrottle(copy.consensus.address)
         self._idle = False  # whether the thread is waiting without a timeout
-        self._over = False
+        self._is_finishing = False
         self._offset = 0  # threads may overwrite each other's additions, which only makes the limit less exact
         self._room_until = BACKLOG_BYTES  # the offset up to which there is known to be room
         self._thread = OwnThread(self._run, thread_name)
@@ -219,7 +220,7 @@ class Futures:
         self._offset = offset
         assert future.write is not None
         self.copy.proposals.submit(future.write)
-        self._under_way.append(future)
+        self._pending.append(future)
         # Check `_idle` only after adding the future, because `_next_timeout` sets it before it looks for futures.
         if self._idle:
             self.answered.put(None)  # wake the thread: there is a deadline now
@@ -234,22 +235,22 @@ class Futures:
         in_event_loop = get_running_loop is not None and get_running_loop() is not None
         if in_node_thread() or in_own_thread() or in_event_loop:
             return
-        earlier = self._under_way.copy()
+        futures = self._pending.copy()
         must_be_answered_up_to = offset + CHECK_BYTES - BACKLOG_BYTES
-        excess = bisect_right(earlier, must_be_answered_up_to, key=attrgetter("offset"))
-        if excess:
-            last = earlier[excess - 1]
-            del earlier  # so that the others are freed as soon as they are resolved
-            last.await_answer()
+        excess_count = bisect_right(futures, must_be_answered_up_to, key=attrgetter("offset"))
+        if excess_count:
+            last_excess = futures[excess_count - 1]
+            del futures  # so that the others are freed as soon as they are resolved
+            last_excess.await_answer()  # writes are answered in order, so this also waits for the earlier ones
         self._room_until = max(self._room_until, offset + CHECK_BYTES)
 
     def await_answers(self) -> None:
         """Wait until all submitted writes are answered or have timed out. Called when the dict is being closed."""
-        futures = [future for future in self._under_way.copy() if not future.is_resolved]
+        futures = [future for future in self._pending.copy() if not future.is_resolved]
         if futures and is_interrupted():
             at_least_until = clock() + ELECTION_TIME
             for future in futures:
-                future.await_while_led(at_least_until)
+                future.await_while_leader_known(at_least_until)
         failures = [future.exception() for future in futures]
         failures = [failure for failure in failures if failure is not None]
         if failures:
@@ -260,13 +261,15 @@ class Futures:
 
     def finish(self) -> None:
         """Let the thread exit once all futures are resolved. Called when the node has stopped."""
-        self._over = True
+        self._is_finishing = True
         self.answered.put(None)
 
     def join(self) -> None:
         """Wait up to `CALLBACKS_WITHIN` seconds for the thread to exit. Call `finish` first."""
         if not self._thread.join(CALLBACKS_WITHIN):
-            logger.warning("%s: a callback of a future is not done yet", self.copy.consensus.address)
+            logger.warning(
+                "%s: the dict is closed, but a future's callback is still running", self.copy.consensus.address
+            )
 
     def _log_unchecked_errors(self) -> None:
         while self.unchecked:
@@ -285,7 +288,7 @@ class Futures:
                 continue
             if future is not None:
                 self._resolve(future)
-            elif self._over and self.answered.empty():
+            elif self._is_finishing and self.answered.empty():
                 break
             del future  # otherwise its result would stay in memory until the next future is done
         self._log_unchecked_errors()
@@ -293,19 +296,19 @@ class Futures:
     def _next_timeout(self) -> float | None:
         """Return how long to wait for the next answer, or None if no write is in flight."""
         self._idle = True
-        under_way = self._under_way
-        while under_way and under_way[0].is_resolved:
-            under_way.popleft()
-        if not under_way:
+        pending = self._pending
+        while pending and pending[0].is_resolved:
+            pending.popleft()
+        if not pending:
             return None
         self._idle = False
-        return system_timeout(max(under_way[0].deadline - clock(), 0.0))
+        return system_timeout(max(pending[0].deadline - clock(), 0.0))
 
     def _expire(self) -> None:
         """Resolve the futures whose timeout has expired."""
         now = clock()
-        while self._under_way and self._under_way[0].deadline <= now:
-            self._resolve(self._under_way.popleft())
+        while self._pending and self._pending[0].deadline <= now:
+            self._resolve(self._pending.popleft())
 
     def _resolve(self, future: _WriteFuture) -> None:
         """Resolve a future. If one of its callbacks raises, the error is logged."""

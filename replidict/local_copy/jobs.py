@@ -45,12 +45,12 @@ class JobSpec(NamedTuple):
 
     def operation(self, request: int, lease: int, wait: bool, locks: LockRequests) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
-        if worker := locks.workers.get((self.name, self.decoder)):
-            named = cmd.TakeJobAs(self.name, request, lease, wait, self.max_attempts, self.limit_ms, worker)
-            return named, 56 + len(self.name)
+        if worker_id := locks.workers.get((self.name, self.decoder)):
+            as_worker = cmd.TakeJobAs(self.name, request, lease, wait, self.max_attempts, self.limit_ms, worker_id)
+            return as_worker, 56 + len(self.name)
         if self.max_attempts or self.limit_ms:
-            limited = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
-            return limited, 48 + len(self.name)
+            with_limits = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
+            return with_limits, 48 + len(self.name)
         return cmd.TakeJob(self.name, request, lease, wait), 32 + len(self.name)
 
 
@@ -82,6 +82,7 @@ class Ending(NamedTuple):
     rest_ms: int | None = None
     """How long the job waits before its next attempt, or None for the default backoff."""
     counts: bool = True
+    """Whether the attempt counts towards `max_attempts`."""
 
 
 DONE = Ending(FINISHED)
@@ -102,8 +103,8 @@ class JobRequest(LockRequest):
     """The state of the attempt. It stays `RUNNING` until its end is known."""
     sent: Attempt | None = None
     """The state that a write with an unknown outcome would lead to."""
-    _planned = UNTRIED  # how the attempt ends if the request is withdrawn
-    _passed_by = 0  # the id of the worker, if it can't decode the job
+    _planned_ending = UNTRIED  # how the attempt ends if the request is withdrawn
+    _passing_worker = 0  # the id of the worker, if it can't decode the job
     _started = False  # whether `StartJob` has been submitted
 
     def __init__(self, spec: JobSpec, number: int, woken: Callable[[], object]) -> None:
@@ -113,20 +114,20 @@ class JobRequest(LockRequest):
     def begin(self) -> GivenJob:
         """Return the job for the program. From now on, the attempt counts."""
         assert self.job is not None
-        self._planned = RETRY
+        self._planned_ending = RETRY
         self.attempt = RUNNING
         return self.job
 
     def plan(self, ending: Ending) -> None:
         """Set how the attempt ends when the request is withdrawn or released."""
-        self._planned = ending
+        self._planned_ending = ending
 
     def pass_on(self, locks: LockRequests) -> None:
         """Mark the job as one that this worker can't decode, so that another worker gets it once it is given back.
         Later requests of this worker carry its id, so that the job doesn't return to it."""
         if len(locks.workers) >= WORKERS_KEPT:
             locks.workers.clear()
-        self._passed_by = locks.workers.setdefault((self.name, self.spec.decoder), self.number)
+        self._passing_worker = locks.workers.setdefault((self.name, self.spec.decoder), self.number)
 
     def note_sent(self, state: Attempt) -> None:
         """Note that a write is about to end the attempt. `FINISHED` never replaces another state, so that `done` never
@@ -146,15 +147,15 @@ class JobRequest(LockRequest):
 
     @override
     def ending(self, how: Ending | None = None) -> cmd.Operation:
-        """Return the operation that ends the attempt in this way, or else as planned."""
-        state, error, rest_ms, counts = how or self._planned
+        """Return the operation that ends the attempt as `how` says or, by default, as `plan` has set it."""
+        state, error, rest_ms, counts = how or self._planned_ending
         if state is FINISHED:
             assert self.job is not None
             return cmd.FinishJob(self.job.item.key, self.number)
         if error is None and counts:
             return cmd.GiveBackJob(self.number, rest_ms)
-        if error is not None and self._passed_by:
-            return cmd.PassJob(self.number, rest_ms, error, self._passed_by)
+        if error is not None and self._passing_worker:  # this worker can't decode the job, so another must get it
+            return cmd.PassJob(self.number, rest_ms, error, self._passing_worker)
         return cmd.EndAttempt(self.number, rest_ms, error, counts, fail=state is FAILED)
 
     @property
@@ -184,4 +185,4 @@ class JobRequest(LockRequest):
     @override
     def on_drop(self) -> None:
         if self.attempt is not NOT_BEGUN:
-            self.plan(self._planned._replace(error=DROPPED))
+            self.plan(self._planned_ending._replace(error=DROPPED))

@@ -44,13 +44,13 @@ PAUSES = 50
 be a limit, because the read may run in a signal handler that has interrupted that thread."""
 
 _filling = threading.Lock()
-_fillers: set[int] = set()  # the id of the thread that holds `_filling`, if any
+_filling_threads: set[int] = set()  # the id of the thread that holds `_filling`, if any
 
 
 def _after_fork_in_child() -> None:
     global _filling
     _filling = threading.Lock()  # the thread that held the old lock does not exist in the child
-    _fillers.clear()
+    _filling_threads.clear()
 
 
 in_forked_child(_after_fork_in_child)
@@ -65,18 +65,19 @@ def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[in
         settled = machine.settled
         revision = machine.revision
         readable = machine.readable
-        found = read()
+        result = read()
         if machine.revision == revision and machine.readable is readable:
-            return settled, found
+            return settled, result
 
 
 def find_together(machine: StateMachine, keys: Sequence[Hashable]) -> list[Item | None]:
     """Return the item of each key, or None, all from the same moment."""
     settled = machine.settled
     readable = machine.readable
-    found = [*map(machine.find, keys)]
+    items = [*map(machine.find, keys)]
     if machine.revision == settled == machine.settled and machine.readable is readable:
-        return found
+        return items
+    # An entry was applied during the lookups, so repeat them on a view or copy that doesn't change.
     view = machine.frozen_view(if_small=True)
     return [*map(machine.copy().get if view is None else view.find, keys)]
 
@@ -86,13 +87,13 @@ def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | N
     moment. `find` looks the key up, in the whole dict or in a sub-dict. The item is None if the key is absent, and the
     time is None if the key doesn't expire."""
     for _ in range(PAUSES):
-        settled = machine.settled
-        revision = machine.revision
+        revision_finished = machine.settled
+        revision_begun = machine.revision
         item = find(key)
         deadline = None if item is None else machine.coordination.leases.deadline(item.position)
-        if item is None or settled == revision == machine.revision or in_node_thread():
+        if item is None or revision_finished == revision_begun == machine.revision or in_node_thread():
             break
-        pause()  # an entry is being applied, and may have changed only one of the two so far
+        pause()  # an entry is being applied, so the item and its deadline may not match yet
     return item, deadline
 
 
@@ -105,10 +106,10 @@ def with_deadlines(
     that happens `TRIES` times in a row, that key gets the deadline of the later write.
     """
     for _ in range(TRIES):
-        found = [(key, item, *with_deadline(machine, find, key)) for key, item in read()]
-        if all(present is not None and present.revision == item.revision for _, item, present, _ in found):
+        rows = [(key, item, *with_deadline(machine, find, key)) for key, item in read()]
+        if all(current is not None and current.revision == item.revision for _, item, current, _ in rows):
             break
-    return [(key, item, deadline) for key, item, _, deadline in found]
+    return [(key, item, deadline) for key, item, _, deadline in rows]
 
 
 def keys_in_order(
@@ -122,16 +123,16 @@ def keys_in_order(
     """
 
     def read(index: KeyIndex, view: FrozenView) -> tuple[list[str], list[bytes]] | None:
-        texts = [] if isinstance(after, bytes) else _page(index, view, prefix, after, limit)
-        if texts is None:
+        str_keys = [] if isinstance(after, bytes) else _page(index, view, prefix, after, limit)
+        if str_keys is None:
             return None
-        left = None if limit is None else limit - len(texts)
-        if prefix or left == 0:
-            return texts, []
-        others = index.others(after if isinstance(after, bytes) else None, left)
-        if others is None or any(type(key) is not str for key in view.changed_keys()):
-            return None
-        return texts, others
+        remaining = None if limit is None else limit - len(str_keys)
+        if prefix or remaining == 0:
+            return str_keys, []
+        other_keys = index.others(after if isinstance(after, bytes) else None, remaining)
+        if other_keys is None or any(type(key) is not str for key in view.changed_keys()):
+            return None  # the index is busy, or no longer matches the view: try again
+        return str_keys, other_keys
 
     return _with_view(machine, prefix, read)
 
@@ -159,19 +160,19 @@ def _page(
 ) -> list[str] | None:
     """Like `index.texts`, but return the keys as they were when the view began. The index keeps changing, so its answer
     is corrected with the keys that have changed since. Returns None if the index can't answer."""
-    asked = limit
-    while (keys := index.texts(prefix, after, asked, reverse)) is not None:
+    index_limit = limit
+    while (keys := index.texts(prefix, after, index_limit, reverse)) is not None:
         changed = view.changed_keys()
-        changed_here = {*range_after(prefix, after, reverse).among(changed)} if changed else None
-        if not changed_here:
-            return keys if asked == limit else keys[:limit]
-        page = [key for key in keys if key not in changed_here]
-        has_reached_end = len(keys) != asked
+        changed_in_range = {*range_after(prefix, after, reverse).among(changed)} if changed else None
+        if not changed_in_range:
+            return keys if index_limit == limit else keys[:limit]
+        page = [key for key in keys if key not in changed_in_range]
+        has_reached_end = len(keys) != index_limit
         if limit is None or has_reached_end or len(page) >= limit:
-            page += [key for key in changed_here if view.find(key) is not None]
+            page += [key for key in changed_in_range if view.find(key) is not None]
             page.sort(reverse=reverse)
             return page[:limit]
-        asked = limit + 2 * len(changed_here)  # too few unchanged keys are left, so ask for more
+        index_limit = limit + 2 * len(changed_in_range)  # too few unchanged keys are left, so ask for more
     return None
 
 
@@ -191,10 +192,11 @@ def items_under(machine: StateMachine, prefix: str) -> Mapping[Hashable, Item]:
     def read(index: KeyIndex, view: FrozenView) -> Mapping[Hashable, Item] | None:
         items = machine.items
         if view.is_of(items) and (ends := index.ends(prefix, items)) is not None:
-            may_have_lost_an_end = any(key in view for key in _changed_under(view, prefix))
-            return None if may_have_lost_an_end else FrozenPart(view, prefix, ends)
-        keys = _page(index, view, prefix, None, None)
-        return None if keys is None else _look_up(prefix, keys, view.find)
+            # `ends` has the current first and last key. They may not be the view's if one of its keys has changed.
+            ends_may_differ = any(key in view for key in _changed_under(view, prefix))
+            return None if ends_may_differ else FrozenPart(view, prefix, ends)
+        keys = _page(index, view, prefix, after=None, limit=None)
+        return None if keys is None else _existing_items(prefix, keys, view.find)
 
     return _with_view(machine, prefix, read)
 
@@ -204,7 +206,7 @@ def _changed_under(view: FrozenView, prefix: str) -> list[str]:
     return KeyRange(prefix).among(changed) if changed else []
 
 
-def _look_up(prefix: str, keys: Iterable[str], find: Find) -> dict[Hashable, Item]:
+def _existing_items(prefix: str, keys: Iterable[str], find: Find) -> dict[Hashable, Item]:
     """Return those of the keys that exist, in insertion order and without the prefix."""
     return in_insertion_order((key[len(prefix) :], item) for key in keys if (item := find(key)) is not None)
 
@@ -230,7 +232,7 @@ class FrozenPart(Mapping[Hashable, Item]):
             # `order` lacks the keys that were removed after the view began. The view knows those, so ask it last.
             remaining = self._ends.order.keys.copy()
             changed = _changed_under(view, self._prefix)
-            self._listed = _look_up(self._prefix, chain(remaining, changed), view.find)
+            self._listed = _existing_items(self._prefix, chain(remaining, changed), view.find)
             self._view = None
         return self._listed
 
@@ -282,8 +284,8 @@ def _ask_index(machine: StateMachine, prefix: str, ask: Callable[[KeyIndex], Res
     """Run a quick query on the index, and repeat it if a key with this prefix has changed meanwhile."""
 
     def read(index: KeyIndex, view: FrozenView) -> Result | None:
-        found = ask(index)
-        return None if _changed_under(view, prefix) else found
+        result = ask(index)
+        return None if _changed_under(view, prefix) else result
 
     return _with_view(machine, prefix, read, hide=False)  # hidden keys would count as changed, and the index lacks them
 
@@ -294,27 +296,27 @@ def _with_view(
     """Call `read` with the key index and a frozen view of the dict. `read` returns None to ask for another attempt.
     After `TRIES` attempts, fall back to a copy of the keys that begin with `prefix`, with a temporary index."""
     for _ in range(TRIES):
-        index = _index(machine)
+        index = _get_or_build_index(machine)
         view = machine.frozen_view(hide=hide, if_small=True)
         if view is not None and index is not None and index is machine.key_index:
-            found = read(index, view)
-            if found is not None:
-                return found
+            result = read(index, view)
+            if result is not None:
+                return result
     settled = machine.settled
     pairs = machine.copy().items()
-    held: dict[Hashable, Item]
+    copied_items: dict[Hashable, Item]
     if prefix:
-        held = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
+        copied_items = {key: item for key, item in pairs if type(key) is str and key.startswith(prefix)}
     else:
-        held = {canonical_key_of(key): item for key, item in pairs}
+        copied_items = {canonical_key_of(key): item for key, item in pairs}
     index = KeyIndex()
-    index.fill(held)
-    found = read(index, FrozenView(held, plain=False, revision=settled))
-    assert found is not None
-    return found
+    index.fill(copied_items)
+    result = read(index, FrozenView(copied_items, plain=False, revision=settled))
+    assert result is not None
+    return result
 
 
-def _index(machine: StateMachine) -> KeyIndex | None:
+def _get_or_build_index(machine: StateMachine) -> KeyIndex | None:
     """Return the index of keys, and build it first if there is none.
 
     If the index is already being built, wait for it, and return None on timeout. In two cases, return None without
@@ -322,15 +324,17 @@ def _index(machine: StateMachine) -> KeyIndex | None:
     """
     index = machine.key_index
     if index is None or not index.filled:
-        me = get_ident()
-        timeout = 0.0 if in_node_thread() or me in _fillers else 10.0
+        thread_id = get_ident()
+        timeout = 0.0 if in_node_thread() or thread_id in _filling_threads else 10.0
         acquired: list[bool] = []
         try:
-            acquired.extend(map(_filling.acquire, [True], [timeout]))  # as in `KeyIndex._read`
+            # This is `acquired.append(_filling.acquire(True, timeout))` as one call into C, so that Ctrl-C can't come
+            # between acquiring the lock and recording that.
+            acquired.extend(map(_filling.acquire, [True], [timeout]))
             if acquired != [True]:
                 return None
-            _fillers.add(me)
-            index = machine.key_index
+            _filling_threads.add(thread_id)
+            index = machine.key_index  # another thread may have built it meanwhile
             if index is None or not index.filled:
                 index = KeyIndex()
                 machine.key_index = index
@@ -338,5 +342,5 @@ def _index(machine: StateMachine) -> KeyIndex | None:
         finally:
             if acquired == [True]:
                 _filling.release()
-                _fillers.discard(me)
+                _filling_threads.discard(thread_id)
     return index

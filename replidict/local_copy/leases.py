@@ -97,7 +97,7 @@ class HeldLease:
         self.users = users
         self.count_from(-inf)
         self.granted = False
-        self.asked: Write | None = None
+        self.open_write: Write | None = None
         """The write that requests the lease, until it is answered."""
         self.is_ending = False
         """Whether `revoke_if_lost` has queued a revocation."""
@@ -143,14 +143,14 @@ class HeldLeases:
         """The range from which this process takes its lease ids. By it, a restarted node recognizes them."""
         self._next_id: Callable[[], int] = count(first).__next__
         self._era: Callable[[], object] = do_nothing
-        self._dead: list[range] = []  # the ranges of the processes that are known to be dead
-        self._ending: set[int] = set()  # their leases that this process has begun to end
+        self._dead_ranges: list[range] = []  # the ranges of the processes that are known to be dead
+        self._dead_leases_ending: set[int] = set()  # their leases that this process has begun to end
         self._lost_to_pause = -inf, ""  # when a lease was last lost because of a pause, and the reason
         self._closing = False
         self._renewing = False
         self.renew_directly: Callable[[list[int], float], None] | None = None
         """If the node is in another process: asks it to renew leases itself. Takes their ids and the current time."""
-        self._asked_at = -inf  # when a renewal was last sent, either way
+        self._renewal_sent_at = -inf  # when a renewal was last sent, either way
         self.due = inf
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
@@ -177,26 +177,27 @@ class HeldLeases:
 
         If the node has stopped, raises the error that stopped it.
         """
-        era = self._era()  # before the id, so that a twin that has the same id also has the same era
+        # Read the era before drawing the id, so that a clone of this process with the same id also has the same era.
+        era = self._era()
         lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing}, era)
 
         def answered() -> None:
-            lease.asked = None
+            lease.open_write = None
             if write.error is None and write.result is True:
                 self.acknowledged(lease, write.taken_at)
-            elif write.error is None and isinstance(write.result, str):
+            elif write.error is None and isinstance(write.result, str):  # the state machine has refused it
                 lease.refusal = refusal_in(write.result)
                 lease.users.clear()
-                self._forget(lease, str(lease.refusal))
+                self._mark_lost(lease, str(lease.refusal))
             elif isinstance(write.error, NotCommitted):
                 lease.users.clear()  # don't notify the users: a lock request reports this error itself
-                self._forget(lease, str(write.error))
+                self._mark_lost(lease, str(write.error))
             else:
                 self.revoke(lease, "it could not be granted")
             done()
 
-        write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
-        lease.asked = write
+        write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), size=32, done=answered)
+        lease.open_write = write
         self._held[lease.id] = lease
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases
@@ -207,7 +208,7 @@ class HeldLeases:
             raise
         return lease, write
 
-    def for_lock(self, ttl: float, number: int, on_lost: Callable[[str], object]) -> HeldLease:
+    def for_lock(self, ttl: float, request_number: int, on_lost: Callable[[str], object]) -> HeldLease:
         """Return a lease for the lock request with this number. All locks with the same ttl share a lease. Call
         `drop_user` when the lock is released.
 
@@ -222,13 +223,14 @@ class HeldLeases:
             and lease.era is self._era()
             and (lease.users or self._consensus.clock() < lease.counts_from + REUSE_BEFORE * ttl)
         ):
-            lease.users[number] = on_lost
-            # If another thread is marking the lease as lost, whoever pops the callback is responsible for it.
-            if not lease.why or lease.users.pop(number, None) is None:
+            lease.users[request_number] = on_lost
+            # `why` is set if the lease was lost just now. Then take the callback back and request a new lease, unless
+            # another thread has already popped the callback to report the loss.
+            if not lease.why or lease.users.pop(request_number, None) is None:
                 if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
                     self.changed = True
                 return lease
-        lease, _ = self.ask(ttl, users={number: on_lost})
+        lease, _ = self.ask(ttl, users={request_number: on_lost})
         self._shared[ttl] = lease
         return lease
 
@@ -237,17 +239,17 @@ class HeldLeases:
         is not renewed, and expires. If its request has not been sent yet, that is dropped."""
         for each in list(self._held.values()) if lease is None else [lease]:
             each.users.pop(number, None)
-            if (asked := each.asked) is not None and not asked.sent and not each.users:
+            if (write := each.open_write) is not None and not write.sent and not each.users:
                 self.revoke(each, "nobody waited for it")
 
     def revoke(self, lease: HeldLease, why: str, done: Callable[[], object] = do_nothing) -> None:
         """End a lease that this process holds or has requested. `done` is called when the lease has ended."""
-        if self._forget(lease, why) and not self._proposals.recall(lease.asked):
+        if self._mark_lost(lease, why) and not self._proposals.recall(lease.open_write):
             self.end([lease.id], done)
         else:
             done()
 
-    def _forget(self, lease: HeldLease, why: str) -> bool:
+    def _mark_lost(self, lease: HeldLease, why: str) -> bool:
         """Mark a lease as lost, and notify its users. Returns False if it was already marked."""
         if self._held.pop(lease.id, None) is None:
             return False
@@ -265,7 +267,9 @@ class HeldLeases:
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
         if self.expire_if_overdue(lease) or lease.why:
-            why = lease.why or _why(lease, self._not_renewed(lease))  # another thread is still marking it as lost
+            why = lease.why or _loss_reason(
+                lease, self._not_renewed(lease)
+            )  # another thread is still marking it as lost
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
 
     def revoke_if_lost(self, lease: HeldLease) -> None:
@@ -294,20 +298,20 @@ class HeldLeases:
         )
 
     def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:
-        """Mark a lease as lost although this process has not ended it, and log that. `why` is the reason, unless this
-        process was paused. `revoke` is False if the log has already ended the lease."""
-        reason = _why(lease, why)
-        has_keys = OWNER in lease.users
-        is_left_to_twins = self._is_left_to_twins(lease)
+        """Mark a lease as lost although this process has not ended it, and revoke it unless `revoke` is False. `why` is
+        the reason to report, unless a pause of this process is to blame."""
+        reason = _loss_reason(lease, why)
+        is_programs_lease = OWNER in lease.users
+        clone_may_use_it = self._is_left_to_twins(lease)
         if lease.id in self._held:
             lease.expired = True
             lease.was_paused = reason is not why
             if lease.was_paused and lease.users:
                 self._lost_to_pause = self._consensus.clock(), reason
-        if self._forget(lease, reason):
-            if revoke and not is_left_to_twins:
+        if self._mark_lost(lease, reason):
+            if revoke and not clone_may_use_it:
                 self.end([lease.id])
-            if has_keys:  # each lock logs its own loss
+            if is_programs_lease:  # otherwise it belongs to locks, which log their own loss
                 logger.warning("the lease %d of %g s is lost, and so are its keys: %s", lease.id, lease.ttl, reason)
 
     def _is_left_to_twins(self, lease: HeldLease) -> bool:
@@ -325,8 +329,8 @@ class HeldLeases:
     def recent_loss(self) -> str:
         """Return a sentence to append to an error, if a pause has recently cost this process a lease."""
         self.end_overdue()  # right after a pause, the node's thread may not have noticed yet
-        at, reason = self._lost_to_pause
-        ago = self._consensus.clock() - at
+        lost_at, reason = self._lost_to_pause
+        ago = self._consensus.clock() - lost_at
         return f". This process lost a lease {ago:.0f} s ago: {reason}" if ago < MENTION_FOR else ""
 
     def remaining(self, lease: HeldLease) -> float:
@@ -351,13 +355,14 @@ class HeldLeases:
         stopped."""
 
         def answered() -> None:
+            # `EndLeases` returns None if it could not remove all keys in one log entry.
             is_unfinished = isinstance(operation, cmd.EndLeases) and write.error is None and write.result is None
             if is_unfinished or isinstance(write.error, REPEATED):
                 self.submit_until_applied(operation, done)
             else:
                 done()
 
-        write = Write(operation, 64, answered)
+        write = Write(operation, size=64, done=answered)
         try:
             self._proposals.submit(write, is_call=False)
         except ReplidictError:
@@ -370,11 +375,11 @@ class HeldLeases:
         end_daemons_quietly()
         self._closing = True
         if held := list(self._held.values()):
-            own = [lease.id for lease in held if not self._is_left_to_twins(lease)]
+            revocable = [lease.id for lease in held if not self._is_left_to_twins(lease)]
             self.stop("the dict was closed")
-            done = Latch()
-            self.end(own, done.set)  # even if there are none, because this also waits for the releases before it
-            done.wait(seconds)
+            revoked = Latch()
+            self.end(revocable, revoked.set)  # even if the list is empty, to wait for earlier lock releases
+            revoked.wait(seconds)
 
     # -- node's thread -------------------------------------------------------------------------------------------------
 
@@ -391,31 +396,31 @@ class HeldLeases:
         now = self._consensus.clock()
         if self.changed:
             self.changed = False  # reset it first: later changes set it again
-            in_use = [lease.renewal for lease in list(self._held.values()) if lease.granted and lease.users]
-            self.due = min([self.due, *in_use])
+            renewal_times = [lease.renewal for lease in list(self._held.values()) if lease.granted and lease.users]
+            self.due = min([self.due, *renewal_times])
         if now < self.due:
             return
         self.due = inf
         self.end_overdue()
-        granted = [lease for lease in list(self._held.values()) if lease.granted]
-        living = [lease for lease in paced(granted) if lease.users and now < lease.until]
-        renewal = min((lease.renewal for lease in living), default=inf)
-        if renewal <= now and not self._renewing:
-            self._renew(living, now)
+        granted_leases = [lease for lease in list(self._held.values()) if lease.granted]
+        leases_in_use = [lease for lease in paced(granted_leases) if lease.users and now < lease.until]
+        next_renewal = min((lease.renewal for lease in leases_in_use), default=inf)
+        if next_renewal <= now and not self._renewing:
+            self._renew(leases_in_use, now)
         if self._renewing:
-            renewal = self._renew_if_overdue(living, renewal, now)
-        self.due = min([renewal, *(lease.until for lease in granted if now < lease.until)])
+            next_renewal = self._renew_if_overdue(leases_in_use, next_renewal, now)
+        self.due = min([next_renewal, *(lease.until for lease in granted_leases if now < lease.until)])
 
-    def _renew_if_overdue(self, leases: list[HeldLease], renewal: float, now: float) -> float:
+    def _renew_if_overdue(self, leases: list[HeldLease], renewal_due: float, now: float) -> float:
         """If the answer to a renewal is overdue, ask the node to renew the leases itself: the renewal may be stuck
-        behind large values. `renewal` is when it was due. Returns when to check again."""
+        behind large values. `renewal_due` is when it was due. Returns when to check again."""
         if self.renew_directly is None or not leases:
             return inf
         timeout = OVERDUE_AFTER * min(lease.ttl for lease in leases)
-        if now >= max(renewal, self._asked_at + timeout):
-            self._asked_at = now
+        if now >= max(renewal_due, self._renewal_sent_at + timeout):
+            self._renewal_sent_at = now
             self.renew_directly([lease.id for lease in leases], now)
-        return max(renewal, self._asked_at + timeout)
+        return max(renewal_due, self._renewal_sent_at + timeout)
 
     def on_renewed(self, leases: list[int], sent: float) -> None:
         """Extend the leases that the node has renewed itself. `sent` is the time at which it was asked to."""
@@ -428,14 +433,14 @@ class HeldLeases:
 
         def answered() -> None:
             self._renewing = False
-            self.due = -inf
+            self.due = -inf  # makes the next step compute when to renew again
             if write.error is None:
                 for lease in paced(leases):
                     self.acknowledged(lease, sent)
 
         self._renewing = True
-        self._asked_at = sent
-        write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
+        self._renewal_sent_at = sent
+        write = Write(cmd.RenewLeases([lease.id for lease in leases]), size=16 * len(leases), done=answered)
         # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
         # extends leases that the cluster has already granted.
         self._proposals.submit(write, first=True, is_call=False)
@@ -451,7 +456,7 @@ class HeldLeases:
         leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
         for number in paced(leases):
             self._recheck(number)
-        if leases and self._dead:
+        if leases and self._dead_ranges:
             self._end_dead(leases)
 
     def _recheck(self, number: int) -> None:
@@ -468,26 +473,26 @@ class HeldLeases:
     def end_leases_of(self, dead: list[range]) -> None:
         """End the leases with ids in these ranges, including those that later log entries open. They belong to this
         node's previous processes."""
-        self._dead = dead
+        self._dead_ranges = dead
         self._end_dead(self._machine.coordination.leases.open)
 
     def _end_dead(self, leases: Iterable[int]) -> None:
         """End those of these leases that belong to a dead process, are still open, and are not being ended yet."""
-        dead = sorted(
+        orphans = sorted(
             lease
             for lease in leases
-            if any(lease in ids for ids in self._dead)
-            and lease not in self._ending
+            if any(lease in ids for ids in self._dead_ranges)
+            and lease not in self._dead_leases_ending
             and lease in self._machine.coordination.leases.open
         )
-        if dead:
-            self._ending.update(dead)
-            self.end(dead)
+        if orphans:
+            self._dead_leases_ending.update(orphans)
+            self.end(orphans)
 
     def stop(self, why: str) -> None:
         """Mark all leases as lost."""
         for lease in list(self._held.values()):
-            self._forget(lease, why)
+            self._mark_lost(lease, why)
 
     def abandon(self, why: str) -> None:
         """Forget all leases in a forked child. The leases belong to the parent, so their users are not notified."""
@@ -496,7 +501,7 @@ class HeldLeases:
         self.stop(why)
 
 
-def _why(lease: HeldLease, otherwise: str) -> str:
+def _loss_reason(lease: HeldLease, otherwise: str) -> str:
     """Return why a lease has just been lost: a pause of this process if there was one, or else `otherwise`."""
     pause = blame_pause(lease.ttl, "ttl=")
     return otherwise if pause is None else f"it was not renewed, because {pause}"

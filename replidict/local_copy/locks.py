@@ -126,7 +126,8 @@ class LockRequest:
     whenever its state changes later."""
 
     lease: HeldLease
-    asked: Write
+    write: Write
+    """The write that carries the request."""
     owner: _Owner | None = None
     internal = False
     """Whether this package has requested the lock for itself, so that losing it is of no concern to the program."""
@@ -185,8 +186,8 @@ class LockRequest:
 
 
 def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> Standing:
-    """Look up whether a request is granted, is waiting or has ended. It is a request for a lock or, if `lock_name` is
-    None, for a job."""
+    """Return the `Standing` of a request: whether it is granted, is waiting or has ended. `request` is the number of a
+    request for a lock or, if `lock_name` is None, for a job."""
     if lock_name is not None:
         lock = machine.coordination.locks.by_name.get(lock_name)
         ticket = None if lock is None else lock.holders.get(request)
@@ -194,16 +195,17 @@ def standing_in(machine: StateMachine, request: int, lock_name: str | None) -> S
         waits = lock is not None and request in lock.queue
         return Standing(request, token, waits)
     queues = machine.coordination.queues
-    position = queues.held.get(request)
-    if position is None:
+    job_position = queues.held.get(request)
+    if job_position is None:
         return Standing(request, waits=request in queues.waiting, taken_away=queues.taken_away.get(request))
-    job = queues.jobs[position]
+    job = queues.jobs[job_position]
     if job.reserved:
         return Standing(request, waits=True, reserved=True)
     key = key_of(job.prefix, job.number)
     item = machine.items[key]
-    sent = SentItem(item.key, item.value, item.revision, item.position)
-    return Standing(request, request, job=GivenJob(job.number, key, sent, job.attempts))
+    sent_item = SentItem(item.key, item.value, item.revision, item.position)
+    # A job's token is the number of its request.
+    return Standing(request, request, job=GivenJob(job.number, key, sent_item, job.attempts))
 
 
 def holders_in(machine: StateMachine, name: str | None) -> list[Holder]:
@@ -211,12 +213,17 @@ def holders_in(machine: StateMachine, name: str | None) -> list[Holder]:
     may call this."""
     locks = machine.coordination.locks.by_name
     for _ in range(PAUSES):
-        records = [(each, locks.get(each)) for each in (sorted(locks) if name is None else [name])]
-        held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
-        if all(tickets for *_, tickets in held) or in_node_thread():
+        named_locks = [(lock_name, locks.get(lock_name)) for lock_name in (sorted(locks) if name is None else [name])]
+        locks_with_tickets = [
+            (lock_name, lock, list(lock.holders.values())) for lock_name, lock in named_locks if lock is not None
+        ]
+        all_have_holders = all(tickets for *_, tickets in locks_with_tickets)
+        if all_have_holders or in_node_thread():
             break
         pause()  # the node's thread is in the middle of handing a lock to its next holder
-    return [(each, ticket, len(lock.queue)) for each, lock, tickets in held for ticket in tickets]
+    return [
+        (lock_name, ticket, len(lock.queue)) for lock_name, lock, tickets in locks_with_tickets for ticket in tickets
+    ]
 
 
 def infos_of(holders: Iterable[Holder], now: int) -> tuple[LockInfo, ...]:
@@ -265,9 +272,10 @@ class LockRequests:
         return spec.new_request(self._consensus.rng.getrandbits(62), woken)
 
     def ask(self, request: LockRequest, spec: Spec, wait: bool, later: bool = False) -> None:
-        """Send a request. If the lock is held, `wait` says whether to queue for it. For `later`, see
-        `Proposals.submit`. If the node has stopped, raises the error that stopped it."""
-        if self._proposals.has_token and len(self._requests) >= REQUESTS_MAX:  # or it could not reconnect with them all
+        """Send a request. If the lock is held, `wait` says whether to queue for it. With `later`, the request is sent
+        together with the next write. If the node has stopped, raises the error that stopped it."""
+        # With more requests than its token allows, this process could not reconnect to a node.
+        if self._proposals.has_token and len(self._requests) >= REQUESTS_MAX:
             raise TooManyRequests(
                 f"this process holds or awaits {REQUESTS_MAX:,} locks and jobs, which is the maximum for its token"
             )
@@ -276,7 +284,7 @@ class LockRequests:
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
         operation, size = spec.operation(request.number, request.lease.id, wait, self)
         write = Write(operation, size, MethodType(self._answered, request))
-        request.asked = write
+        request.write = write
         self._proposals.submit(write, is_call=not wait, later=later)
 
     @property
@@ -294,7 +302,7 @@ class LockRequests:
         release the lock."""
         if request.number in self._requests:
             request.over = True
-            if not self._proposals.recall(getattr(request, "asked", None)):  # missing if `ask` was interrupted
+            if not self._proposals.recall(getattr(request, "write", None)):  # missing if `ask` was interrupted
                 self._leases.submit_until_applied(request.ending())
             self.forget(request)
 
@@ -309,8 +317,8 @@ class LockRequests:
         return True
 
     def release(self, request: LockRequest, done: Callable[[], object], later: bool = False) -> Write | None:
-        """Release a lock. `done` is called when the release is applied. Returns None if the lock was already lost or
-        released. For `later`, see `Proposals.submit`."""
+        """Release a lock, and return the write that does so, or None if the lock was already lost or released. `done`
+        is called when the release is applied. With `later`, it is sent together with the next write."""
         if request.number not in self._requests:
             return None
         request.over = True
@@ -321,7 +329,7 @@ class LockRequests:
             else:
                 done()
 
-        write = Write(request.ending(), 64, answered)
+        write = Write(request.ending(), 64, answered)  # 64 is its approximate size in bytes
         request.releases.append(write)
         self._proposals.submit(write, later=later)
         self.forget(request)
@@ -394,7 +402,8 @@ class LockRequests:
         was_held = request.state is HELD
         request.on_loss(self._leases)
         if self.forget(request, why):
-            if was_held and not request.internal and (why == request.taken or request.lease.expired):
+            is_unexpected = was_held and not request.internal and (why == request.taken or request.lease.expired)
+            if is_unexpected:
                 logger.warning("the %s %r is lost: %s", request.what, request.name, why)
             _run_lost_callbacks(request)
             request.woken()
@@ -402,8 +411,8 @@ class LockRequests:
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Run the `checks`. Release locks whose `Held` was garbage-collected, and log a warning: the program may still
-        rely on them."""
+        """End the turns of transactions that are past their deadlines (`checks`). Then release the locks whose `Held`
+        was garbage-collected, and log a warning, because the program may still rely on them."""
         if self.checks and (now := self._consensus.clock()) >= self._next_check:
             self._next_check = now + CHECK_INTERVAL
             for check in [*self.checks]:
@@ -423,7 +432,7 @@ class LockRequests:
     def _answered(self, request: LockRequest) -> None:
         """Handle the cluster's answer to a request, and wake its caller. The result is False if the request is refused,
         None if it must wait, and otherwise its token."""
-        write = request.asked
+        write = request.write
         write.done = do_nothing  # breaks a reference cycle
         request.on_answer(self._leases)
         if request.over or request.answer is not ASKED:
@@ -436,13 +445,13 @@ class LockRequests:
             elif isinstance(error, LeaseLost):
                 self._leases.expire(request.lease, "according to the log, it has ended")
             elif isinstance(error, OutcomeUnknown) and not isinstance(error, StorageError):
-                self.withdraw(request)
+                self.withdraw(request)  # it may have been granted; the caller may try again
             else:
                 request.error = error
             self.forget(request)
             request.woken()
             return
-        if type(write.operation) is cmd.Acquire:
+        if type(write.operation) is cmd.Acquire:  # a request for a lock also renews its lease
             self._leases.acknowledged(request.lease, write.taken_at)
         if result is False:
             request.answer = REFUSED
@@ -452,17 +461,19 @@ class LockRequests:
             assert isinstance(result, int)
             request.token = result
             request.answer = HELD
-        self._compare(request)  # a snapshot that was installed in the meantime may be newer than the answer
+        self._sync_with_state_machine(
+            request
+        )  # a snapshot that was installed in the meantime may be newer than the answer
         request.woken()
 
     def on_requests_changed(self, numbers: Iterable[int]) -> None:
         """Handle requests that the cluster has granted or ended. Those of other processes are ignored."""
         if self._requests:
             for request in filter(None, map(self._requests.get, numbers)):
-                self._compare(request)
+                self._sync_with_state_machine(request)
 
-    def _compare(self, request: LockRequest) -> None:
-        """Update a request to match this node's state machine."""
+    def _sync_with_state_machine(self, request: LockRequest) -> None:
+        """Look up a held or waiting request in this node's state machine, and notice if it has been granted or lost."""
         state = request.answer
         if request.over or (state is not HELD and state is not WAITING):
             return
@@ -470,22 +481,22 @@ class LockRequests:
         request.learn(standing, self._leases)
         token = standing.token
         waits = standing.waits
-        if token is not None:
+        if token is not None:  # it is granted
             if state is WAITING:
                 request.token = token
                 request.answer = HELD
                 request.woken()
-        elif request.finishing:
+        elif request.finishing:  # the program itself has ended it, so this is no loss
             self.forget(request)
         elif state is HELD:
-            self._lose(request, request.lease.why or request.taken)  # another thread may be ending the lease
+            self._lose(request, request.lease.why or request.taken)  # the lease was lost, or the lock was taken away
         elif not waits:
             self._lose(request, "it is no longer in the queue")
 
     def recheck_all(self) -> None:
         """Recheck all requests after a snapshot has been installed."""
         for request in list(self._requests.values()):
-            self._compare(request)
+            self._sync_with_state_machine(request)
 
     def abandon(self, why: str) -> None:
         """Forget all requests in a forked child, because they belong to the parent."""

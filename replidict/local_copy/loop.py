@@ -135,7 +135,8 @@ class CopyThread(OwnThread):
         self._abandoned = True
 
     def _run_node(self) -> None:
-        self.sample = sampler()
+        """The thread's main function: run the node's steps until it is closed or fails, and then clean up."""
+        self.sample = sampler()  # lets the watchdog inspect this thread
         on_long_work.set(self._copy.keep_alive)
         fork_guard = using_sqlite(self._waker.wake) if self._copy.uses_sqlite else nullcontext()
         with node_thread(), fork_guard:
@@ -185,14 +186,14 @@ class CopyThread(OwnThread):
         waker = self._waker
         gil = self._copy.gil
         poll = copy.consensus.poller.poll
-        check_at = -inf
+        next_directory_check = -inf
         while not self.stopping:
             self.turns += 1
             # Set this before checking for work, so that work that is queued after the check wakes this thread.
             waker.sleeping = True
             pause_for_fork()
             due = copy.idle_until()
-            poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
+            poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))  # also handles incoming messages
             if self._abandoned:
                 break
             waker.sleeping = False
@@ -206,10 +207,10 @@ class CopyThread(OwnThread):
             if gil.is_busy or now >= gil.due:
                 self._note_calls()  # first, so that calls from before the program got busy don't count
                 gil.tick(now)
-            if now >= check_at:
+            if now >= next_directory_check:
                 began = clock()
                 self._check()
-                check_at = began + throttled_interval(CHECK_EVERY, clock() - began)
+                next_directory_check = began + throttled_interval(CHECK_EVERY, clock() - began)
 
     def _note_calls(self) -> None:
         """Report to the `GilMonitor` if the program has made a write or a linearizable read since the last time."""
@@ -223,9 +224,9 @@ class CopyThread(OwnThread):
             for _ in range(2):  # if another process has taken over the lock file, only the second call raises an error
                 with suppress(FilesLostError):  # its message says that the node keeps running
                     self._check()
-        except StorageError as other:
-            other.__cause__ = error
-            return other
+        except StorageError as directory_error:
+            directory_error.__cause__ = error
+            return directory_error
         return error
 
 

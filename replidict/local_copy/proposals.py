@@ -356,7 +356,7 @@ class Proposals:
         # checking after queueing misses no write. If the write was sent meanwhile, `stop` answers it.
         if self._failure is not None and self._abandon(write):
             raise_copy(self._failure)
-        if is_call and not self.called:  # test before setting, for the same reason as in `flush`
+        if is_call and not self.called:  # test first: without the GIL, threads that set it wait for each other
             self.called = True
         if not later:
             self.flush()
@@ -508,8 +508,8 @@ class Proposals:
 
     def _request_session(self) -> None:
         """Put the request for a session in flight. `_resend` sends it, like any batch that has not been sent yet."""
-        # This process may be cloned between any two lines, with its virtual machine. The nonce is drawn last, so that a
-        # clone with the same nonce also has the same era and time.
+        # This process's virtual machine may be cloned between any two lines. The nonce is drawn last, so that a clone
+        # with the same nonce also has the same `_session_era` and `_requested_at`.
         self._session_era = None if self.era is None else self.era()
         self._requested_at = self._consensus.clock()
         self._nonce = self._consensus.rng.randbytes(NONCE_BYTES)
@@ -526,9 +526,9 @@ class Proposals:
         in it, and puts the others back in the queue. Once nothing is left to send or in flight, close the session, so
         that the next step requests a new one.
 
-        Only the session's first batch may still be sent, with the writes that were made before the session was
-        requested, because any clone has the same ones. Without this exception, a process that is paused again and again
-        would never get to write.
+        Only the session's first batch may still be sent, and only with writes that were made before the session was
+        requested. That is safe, because every clone has the same writes. It is needed, because a pause looks like
+        cloning, so a process that is paused again and again would otherwise never get to write.
         """
         sendable: list[Write] = []
         if self._sequence == 0:  # no batch has used the session
@@ -595,9 +595,9 @@ class Proposals:
                 self._refuse_late_writes(now)
 
     def _refuse_late_writes(self, now: float) -> None:
-        """Refuse queued writes from the front, up to the first one that has enough time left. Writes without a timeout,
-        such as the renewals of leases, are skipped, and keep their place. Raises `IndexError` if this reaches the end
-        of the queue."""
+        """Go through the queue from the front, and refuse the writes that can't be confirmed in time. Stop at the first
+        one that has enough time left. Writes without a timeout, such as the renewals of leases, keep their place.
+        Raises `IndexError` if this reaches the end of the queue."""
         kept: list[Write] = []
         try:
             while len(kept) < LOOK_AHEAD:
@@ -664,7 +664,7 @@ class Proposals:
             if has_room and not self.out_of_memory:
                 return self._begin_batch(writes)
 
-            # A full disk takes no values at all. If only the memory is full, small values are still accepted.
+            # `largest` is the size of the largest write of a value that is still accepted: 0 if the disk is full.
             largest = self.largest_write if has_room else 0
             lacks_room = any(_needs_room(write, largest) for write in writes)
             if lacks_room and self._waits_for_room(writes[0]):
@@ -690,12 +690,11 @@ class Proposals:
         return self._consensus.clock() < write.since + ROOM_WAIT_HEARTBEATS * self._options.heartbeat
 
     def _batch_before_first_value(self, writes: list[Write], largest: int) -> _Batch | None:
-        """Make a batch of the writes ahead of the first one that `_needs_room`, such as the renewal of a lease. Put the
-        rest back in the queue, to wait for room. Returns None if no write is ahead of that one.
-        """
+        """Make a batch of the writes ahead of the first one that needs more disk space or memory. Put that one and all
+        later ones back in the queue, to wait for room. Returns None if the very first write has to wait."""
         first_waiting = next(number for number, write in enumerate(writes) if _needs_room(write, largest))
         if writes[first_waiting].before is not None:
-            first_waiting -= 1  # the previous write is its `before`, which must be in the same batch
+            first_waiting -= 1  # the previous write is its `before` operation, and the two must share a batch
         self._put_back(writes[first_waiting:])
         if first_waiting == 0:
             return None
@@ -761,7 +760,8 @@ class Proposals:
                 self._was_full = True
                 break
 
-            write.sent = True  # before reading `abandoned`: see `_abandon`
+            # Set `sent` before reading `abandoned`. `_abandon` does the reverse, so one of them sees the other's flag.
+            write.sent = True
             if not write.abandoned:
                 if write.before is not None:
                     writes.append(write.before)

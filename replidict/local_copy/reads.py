@@ -189,12 +189,12 @@ class Reads:
         if not self.confirmed:
             return False
         lowest_index = self.confirmed[0][0]
-        visible_index = self._consensus.state.last_applied + self.ahead
+        visible_index = self._consensus.state.last_applied + self.ahead  # True counts as one more entry
         return lowest_index <= visible_index
 
     def release(self) -> None:
-        """Release the reads whose read index this copy has reached, except for those that must still wait for a
-        `Tick` to be applied."""
+        """Answer the reads whose read index this copy has reached. Those that need a `Tick` (the log entry that removes
+        expired keys) to be applied first keep waiting."""
         still_waiting = []  # pushed back only after the loop, which would otherwise pop them again
         while self.ready:
             index, number, reads = heapq.heappop(self.confirmed)

@@ -97,33 +97,33 @@ class ThreadRunner:
         self._name = name
         self._closing = False
         self._waker = Waker()
-        self._to_start: dict[str, bool] = {}  # empty until `_prepare`, so that nothing starts a thread before then
+        self._start_permit: dict[str, bool] = {}  # empty until `_prepare`, so that nothing starts a thread before then
 
     def _prepare(self) -> None:
         """Create the threads, without starting them."""
         self.futures = Futures(self.copy, f"{OWN_THREADS}futures")
         self._log_writer = LogWriter()
         self._thread = CopyThread(self.copy, self._waker, self._ending, self._ended, self._periodic_check)
-        # This one keeps running while the copy stops, because a member writes to its disk then, too.
+        # The watchdog keeps running while the copy stops, because a member writes to its disk then, too.
         self._watcher = RegularWork("watchdog", self._watch, watchdog.INTERVAL)
         self._is_released = False
         self.closes_later = False
         """Whether `close` has returned, or is going to, before the copy has stopped."""
-        self._to_start = {"threads": True}  # popped once: by `_start` to start them, or by `close` to prevent that
+        self._start_permit = {"threads": True}  # popped atomically: by `_start`, or by `close` to prevent a start
         _runners.add(self)
 
     # -- starting -----------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        if self._to_start:
+        if self._start_permit:
             self._start()
         self._waker.wake()
 
     def _start(self) -> None:
         """Start the threads, unless they were started before. If that fails, the dict is closed."""
         before_threads(self._name)
-        if not self._to_start.pop("threads", False):
-            return
+        if not self._start_permit.pop("threads", False):
+            return  # another call has started them, or the dict is closed
         try:
             at_end_of_child(_close_all)
             self._log_writer.start()
@@ -181,7 +181,7 @@ class ThreadRunner:
         """
         self._closing = True
         can_wait = self._can_wait()
-        if self._to_start.pop("threads", False):
+        if self._start_permit.pop("threads", False):  # the threads were never started, and now never will be
             self._thread.end_unstarted()
         elif can_wait and farewell:
             self.futures.await_answers()
@@ -241,7 +241,7 @@ class ThreadRunner:
     def after_fork(self) -> None:
         """Abandon the parent's threads in a forked child. The child has only one thread, so this must not wait."""
         _runners.discard(self)
-        self._to_start.clear()
+        self._start_permit.clear()
         self._thread.abandon()
         self._waker.abandon()
         self._waker = Waker()

@@ -77,13 +77,13 @@ class Recent:
 class _Interval:
     """One interval: the revisions before and after it, and the number of writes by duration."""
 
-    __slots__ = ("after", "before", "number", "took")
+    __slots__ = ("after", "before", "histogram", "number")
 
     def __init__(self, number: int, revision: int) -> None:
         self.number = number
         self.before = revision
         self.after = revision
-        self.took: dict[int, int] = {}
+        self.histogram: dict[int, int] = {}
 
 
 class Statistics:
@@ -94,7 +94,7 @@ class Statistics:
         self._first = int(clock() / INTERVAL)
         self._reported = self._first - 1  # the last interval whose latencies were reported
         self._revision = 0
-        self._led: tuple[int, str | None] = (0, None)
+        self._term_and_leader: tuple[int, str | None] = (0, None)
         self._intervals: deque[_Interval] = deque(maxlen=INTERVALS)
         self._elections: deque[tuple[int, str, float]] = deque(maxlen=ELECTIONS)
 
@@ -107,8 +107,8 @@ class Statistics:
         if revision != self._revision:
             self._current(self._clock()).after = revision
             self._revision = revision
-        if leader != self._led[1] or term != self._led[0]:
-            self._led = (term, leader)
+        if leader != self._term_and_leader[1] or term != self._term_and_leader[0]:
+            self._term_and_leader = (term, leader)
             if leader is not None:
                 self._elections.append((term, leader, self._clock()))
 
@@ -116,26 +116,26 @@ class Statistics:
         """Record a batch of writes by this node's callers, once it has been answered. `since` is the time at which the
         first of these writes was queued."""
         now = self._clock()
-        took = self._current(now).took
-        # The bucket is logarithmic: latency == share * 2 ** doublings, where 0.5 <= share < 1.
-        share, doublings = frexp(now - since or 1e-6)
-        step = _STEPS * doublings + int(2 * _STEPS * share) - _STEPS
-        took[step] = took.get(step, 0) + writes
+        histogram = self._current(now).histogram
+        # The bucket is logarithmic: latency == mantissa * 2 ** exponent, where 0.5 <= mantissa < 1.
+        mantissa, exponent = frexp(now - since or 1e-6)
+        bucket = _STEPS * exponent + int(2 * _STEPS * mantissa) - _STEPS
+        histogram[bucket] = histogram.get(bucket, 0) + writes
 
     def times(self) -> dict[int, int]:
         """Return the number of writes by duration, for the intervals that have ended since the last call."""
         now = int(self._clock() / INTERVAL)
-        ended = [each.took for each in self._intervals if self._reported < each.number < now]
+        ended = [each.histogram for each in self._intervals if self._reported < each.number < now]
         self._reported = now - 1
         return dict(sum(map(Counter, ended), Counter()))
 
     def add(self, times: dict[int, int]) -> None:
         """Add the writes of another process that uses this node. `times` is what `Statistics.times` returned there."""
         if times:
-            took = self._current(self._clock()).took
-            for step, writes in times.items():
-                if abs(step) <= 64 * _STEPS and 0 < writes < 2**32:  # a token's holder may send anything
-                    took[step] = took.get(step, 0) + writes
+            histogram = self._current(self._clock()).histogram
+            for bucket, writes in times.items():
+                if abs(bucket) <= 64 * _STEPS and 0 < writes < 2**32:  # a token's holder may send anything
+                    histogram[bucket] = histogram.get(bucket, 0) + writes
 
     def _current(self, now: float) -> _Interval:
         number = int(now / INTERVAL)
@@ -146,25 +146,27 @@ class Statistics:
     def recent(self) -> Recent:
         """Return the statistics for the last few minutes. Thread-safe."""
         now = self._clock()
-        number = int(now / INTERVAL)
+        current_number = int(now / INTERVAL)
         counted = []
-        for each in self._intervals.copy():
-            took = each.took.copy()
-            if number - each.number < INTERVALS:
-                p50 = _percentile(took, 0.5)
-                p99 = _percentile(took, 0.99)
-                counted.append(Counted(max(number - each.number, 0), each.after - each.before, p50, p99))
+        for interval in self._intervals.copy():
+            histogram = interval.histogram.copy()
+            if current_number - interval.number < INTERVALS:
+                p50 = _percentile(histogram, 0.5)
+                p99 = _percentile(histogram, 0.99)
+                counted.append(
+                    Counted(max(current_number - interval.number, 0), interval.after - interval.before, p50, p99)
+                )
         elections = [Election(term, address, max(now - at, 0.0)) for term, address, at in self._elections.copy()]
-        known = min(number - self._first + 1, INTERVALS)
-        return Recent(INTERVAL, INTERVALS, known, tuple(counted), tuple(reversed(elections)))
+        intervals_known = min(current_number - self._first + 1, INTERVALS)
+        return Recent(INTERVAL, INTERVALS, intervals_known, tuple(counted), tuple(reversed(elections)))
 
 
-def _percentile(took: dict[int, int], share: float) -> float | None:
-    """Return the latency at quantile `share` (from 0 to 1), or None if there were no writes."""
-    left = share * sum(took.values())
-    for step in sorted(took):
-        left -= took[step]
-        if left <= 0:
-            doublings, part = divmod(step, _STEPS)
-            return ldexp((_STEPS + part + 0.5) / (2 * _STEPS), doublings)
+def _percentile(histogram: dict[int, int], quantile: float) -> float | None:
+    """Return the latency at quantile `quantile` (from 0 to 1), or None if there were no writes."""
+    writes_left = quantile * sum(histogram.values())
+    for bucket in sorted(histogram):
+        writes_left -= histogram[bucket]
+        if writes_left <= 0:
+            exponent, part = divmod(bucket, _STEPS)
+            return ldexp((_STEPS + part + 0.5) / (2 * _STEPS), exponent)  # the middle of the bucket
     return None

@@ -61,20 +61,21 @@ _decode_lines = msgspec.json.Decoder(_Group).decode_lines
 def sum_usage(machine: StateMachine, query: SumUsage, only: tuple[str, ...] | None = None) -> Answer:
     """Add up the keys and their sizes by prefix, largest first. With `only`, count just the keys with these prefixes,
     which must be under the query's."""
-    under = unpack_text(query.prefix)
-    items = _items_to_count(machine, under)
+    prefix = unpack_text(query.prefix)
+    items = _items_to_count(machine, prefix)
+    # There may be a million groups. They are spread over small buckets, so that no single sort holds the GIL for long.
     buckets = [bytearray() for _ in range(len(items) // KEYS_PER_BUCKET + 1)]
-    for group in _count(machine, items, under, only):
+    for group in _count(machine, items, prefix, only):
         buckets[hash(group.prefix) % len(buckets)] += _encode_lines((group,))
     del items  # while this view of the dict exists, each write must keep the old value for it
-    runs = []  # the sorted groups of each bucket
+    sorted_runs = []  # one for each bucket
     for bucket in _sharing_gil(filter(None, buckets)):
         totals = _add_up(_decode_lines(bucket))
-        runs.append(_packed(sorted(totals)[: query.limit]))
+        sorted_runs.append(_packed(sorted(totals)[: query.limit]))
         bucket.clear()
-    groups = _sharing_gil(islice(heapq.merge(*runs), query.limit))
-    parts = in_parts(groups, lambda _: 1, GROUPS_PER_ROW)
-    return Answer(rows=[Row(b"", msgspec.msgpack.encode(part), 0, 0) for part in parts])
+    groups = _sharing_gil(islice(heapq.merge(*sorted_runs), query.limit))
+    row_groups = in_parts(groups, size=lambda _: 1, most=GROUPS_PER_ROW)
+    return Answer(rows=[Row(b"", msgspec.msgpack.encode(part), revision=0, position=0) for part in row_groups])
 
 
 def _items_to_count(machine: StateMachine, under: str) -> Mapping[Hashable, Item]:
@@ -99,19 +100,19 @@ def _count(
     weigh_key, expiry_bytes = machine.weights
     expiring = machine.coordination.leases.expiring
     jobs = machine.coordination.queues.jobs
-    wanted = under if only is None else only
-    recent: dict[str, _Group] = {}
+    wanted_prefixes = under if only is None else only
+    subtotals: dict[str, _Group] = {}
     for key, item in _sharing_gil(items.items()):
         text = key if type(key) is str else ""
-        if not text.startswith(wanted):
+        if not text.startswith(wanted_prefixes):
             continue
-        prefix = text[: text.find("/", len(under)) + 1] or under
-        if (group := recent.get(prefix)) is None:
-            if len(recent) >= KEYS_PER_BUCKET:
-                yield from _sharing_gil(recent.values())
-                recent.clear()
+        prefix = text[: text.find("/", len(under)) + 1] or under  # up to and including the next "/"
+        if (group := subtotals.get(prefix)) is None:
+            if len(subtotals) >= KEYS_PER_BUCKET:
+                yield from _sharing_gil(subtotals.values())
+                subtotals.clear()
             group = _Group(0, pack_text(prefix), 0)
-            recent[prefix] = group
+            subtotals[prefix] = group
         size = weigh_key(item.stored_key) + len(item.value)
         if item.position in expiring:
             size += expiry_bytes
@@ -119,7 +120,7 @@ def _count(
             size += JOB_BYTES + job.text_bytes
         group.keys += 1
         group.negated_bytes -= size
-    yield from recent.values()
+    yield from subtotals.values()
 
 
 def _add_up(subtotals: list[_Group]) -> Iterable[_Group]:

@@ -71,12 +71,12 @@ writes of such a request only if the token is still valid and allows them."""
 def _as_token(prepared: Prepared, token_id: str) -> Prepared:
     """Wrap a write so that the state machine checks it against an access token."""
 
-    def wrapped(operation: cmd.Operation) -> cmd.AsToken:
+    def wrap(operation: cmd.Operation) -> cmd.AsToken:
         assert not isinstance(operation, cmd.AsToken)
         return cmd.AsToken(token_id, operation)
 
-    before = None if prepared.before is None else wrapped(prepared.before)
-    return Prepared(wrapped(prepared.operation), prepared.size + len(token_id), before)
+    before = None if prepared.before is None else wrap(prepared.before)
+    return Prepared(wrap(prepared.operation), prepared.size + len(token_id), before)
 
 
 class Waiter(ABC):
@@ -126,7 +126,8 @@ class Waiter(ABC):
 
     def read_barrier(self, seconds: float, applied: bool = False) -> Steps[None]:
         """Wait until the node's copy can be read, and includes every write that was acknowledged before the call.
-        Raises `ReadTimeout` if that takes longer than `seconds`. `applied` has the same meaning as for `Read`."""
+        Raises `ReadTimeout` if that takes longer than `seconds`. With `applied`, also wait until expired keys are
+        removed, not only hidden."""
         copy = self.copy
         deadline = copy.clock() + seconds
         if not is_current(copy):
@@ -150,13 +151,14 @@ class Waiter(ABC):
     def ask(self, query: Query, seconds: float, linearizable: bool = False) -> Steps[Answer]:
         """Send a query to the node of a partial copy, and return the answer.
 
-        On a full copy, a plain read succeeds even with a timeout of 0. So that it does here too, it then gets
-        `ANSWER_TIME`, provided that the node seems to work.
+        On a full copy, a plain read succeeds even with a timeout of 0. To match that, such a read waits up to
+        `ANSWER_TIME` here, provided that the node seems to work.
         """
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "this process has no copy of the requested keys")
         unconfirmed_reads = self.copy.unconfirmed_reads
         if unconfirmed_reads is not None and isinstance(query, Find):
+            # Remember the keys, so that a write that is based on a possibly stale read can be refused later.
             for key in canonical_keys(query.keys):
                 unconfirmed_reads.note_key(key)
         read = QueryRead(self.wake, query, linearizable)
@@ -248,10 +250,10 @@ def while_led(copy: DictCopy, steps: Steps[Returned]) -> Steps[Returned]:
                 deadline = inf if seconds is None else copy.clock() + seconds
                 woken = False
                 while not woken and copy.has_leader:
-                    left = deadline - copy.clock()
-                    if left <= 0:
+                    time_left = deadline - copy.clock()
+                    if time_left <= 0:
                         break
-                    woken = yield min(left, LEADER_POLL)
+                    woken = yield min(time_left, LEADER_POLL)
                 seconds = steps.send(woken)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]

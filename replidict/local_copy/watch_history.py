@@ -43,12 +43,12 @@ from replidict.runtime.threads import in_node_thread
 class Interest:
     """Which changes a watcher wants: changes to one key, changes to all str keys with a certain prefix, or all changes.
 
-    Keys are compared by their places (see `fsm.values.equality`), so key equality works as in a `dict`.
+    Keys are compared in their canonical form (see `fsm.values.equality`), so key equality works as in a `dict`.
     """
 
     key: frozenset[Hashable] | None = None
-    """The place of the key. It is in a set, so that `covers` compares places as a `dict` does: first by hash, and only
-    then with `==`."""
+    """The canonical key. It is in a set, so that `covers` compares keys as a `dict` does: first by hash, and only then
+    with `==`."""
 
     prefix: str | None = None
 
@@ -59,7 +59,7 @@ class Interest:
     """If given, changes are left out unless this is true of their key. They may still wake the watcher."""
 
     def covers(self, key: Hashable) -> bool:
-        """Whether the watcher wants changes to a key. `key` is the place of that key."""
+        """Whether the watcher wants changes to this canonical key."""
         if self.only is not None and not self.only(key):
             return False
         if self.key is not None:
@@ -68,7 +68,7 @@ class Interest:
 
 
 def place_of(change: KeyChange) -> Hashable:
-    """Return the place of the key that has changed (see `fsm.values.equality`)."""
+    """Return the canonical form of the key that has changed (see `fsm.values.equality`)."""
     key = change.stored_key
     return key if isinstance(key, str) else canonical_key(key)
 
@@ -97,7 +97,7 @@ class Waiters:
     _of_key: dict[Hashable, Cursors] = field(default_factory=dict)
     _of_prefix: dict[str, Cursors] = field(default_factory=dict)
     _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
-    _found: list[Watcher] = field(default_factory=list)
+    _to_wake: list[Watcher] = field(default_factory=list)
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -114,21 +114,22 @@ class Waiters:
     # -- the node's thread --------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Update the index with the waiters that were armed or closed."""
+        """Add the waiters that were armed to the index, and remove those that were closed."""
         queue = self.queue
         while queue:
             waiter = queue.popleft()
-            groups, name = self._place(waiter.interest)
+            index, index_key = self._index_for(waiter.interest)
             if not waiter.closed:
-                groups.setdefault(name, {})[waiter] = None
-            elif name in groups:
-                groups[name].pop(waiter, None)
-                if not groups[name]:
-                    del groups[name]
-        if len(self._lengths) > len(self._of_prefix):
+                index.setdefault(index_key, {})[waiter] = None
+            elif index_key in index:
+                index[index_key].pop(waiter, None)
+                if not index[index_key]:
+                    del index[index_key]
+        if len(self._lengths) > len(self._of_prefix):  # some prefix lengths are no longer in use
             self._lengths = {len(prefix) for prefix in self._of_prefix}
 
-    def _place(self, interest: Interest) -> tuple[dict[Any, Cursors], Hashable]:
+    def _index_for(self, interest: Interest) -> tuple[dict[Any, Cursors], Hashable]:
+        """Return the index in which a watcher with this interest belongs, and its key in that index."""
         if interest.key is not None:
             (key,) = interest.key
             return self._of_key, key
@@ -137,24 +138,24 @@ class Waiters:
             return self._of_prefix, interest.prefix
         return self._of_all, None
 
-    def find(self, changes: Sequence[KeyChange], number: int) -> None:
-        """Find the waiters affected by these changes. `number` identifies the batch that contains the changes, and that
-        batch is already visible to readers."""
+    def find(self, changes: Sequence[KeyChange], batch_number: int) -> None:
+        """Move the waiters that these changes affect from the index to the list of those to wake. The changes are in
+        the batch with the number `batch_number`, which readers can already see."""
         if self._of_all:
-            self._mark(self._of_all.pop(None), number)
-        unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
+            self._select(self._of_all.pop(None), batch_number)
+        unaffected_count = self._count_unaffected(changes) if type(changes) is Removal else 0
         for change in paced(changes):
-            if len(self._of_key) + len(self._of_prefix) == unconcerned:
+            if len(self._of_key) + len(self._of_prefix) == unaffected_count:
                 return  # all waiters that can be affected have been found
             key = place_of(change)
             if self._of_key and key in self._of_key:
-                self._mark(self._of_key.pop(key), number)
+                self._select(self._of_key.pop(key), batch_number)
             if self._of_prefix and type(key) is str:
                 for length in self._lengths:
                     if key[:length] in self._of_prefix:
-                        self._mark(self._of_prefix.pop(key[:length]), number)
+                        self._select(self._of_prefix.pop(key[:length]), batch_number)
 
-    def _unconcerned_by(self, removal: Removal) -> int:
+    def _count_unaffected(self, removal: Removal) -> int:
         """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
         removed keys one by one."""
         if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
@@ -165,23 +166,23 @@ class Waiters:
 
     def find_all(self, number: int) -> None:
         """Select all waiters after changes have been dropped. `number` is the number of the missing batch."""
-        for groups in (self._of_all, self._of_key, self._of_prefix):
-            for waiting in groups.values():
-                self._mark(waiting, number)
-            groups.clear()
+        for index in (self._of_all, self._of_key, self._of_prefix):
+            for waiting in index.values():
+                self._select(waiting, number)
+            index.clear()
 
-    def _mark(self, waiting: Cursors, number: int) -> None:
+    def _select(self, waiting: Cursors, number: int) -> None:
         for waiter in waiting:
             if waiter.first is None:
                 waiter.first = number
-        self._found += waiting
+        self._to_wake += waiting
 
     def wake(self) -> None:
         """Wake the waiters that `find` and `find_all` have found."""
-        if self._found:
-            found = self._found
-            self._found = []
-            for waiter in found:
+        if self._to_wake:
+            waiters = self._to_wake
+            self._to_wake = []
+            for waiter in waiters:
                 waiter.wake()
 
 
@@ -248,38 +249,41 @@ class ChangeIndex:
         return True
 
     def offsets(self, interest: Interest) -> Sequence[int]:
-        """Return where the batch has changes to the key or under the prefix of an interest, in order."""
+        """Return the offsets, in ascending order, of the batch's changes to the key or under the prefix of an
+        interest."""
         if interest.key is not None:
-            [place] = interest.key
-            wanted = _rank(place)
+            [key] = interest.key
+            wanted_rank = _rank(key)
             rank_at = self._rank_at
         elif interest.prefix:
-            wanted = _rank(interest.prefix)
+            wanted_rank = _rank(interest.prefix)
             rank_at = partial(self._rank_at, length=len(interest.prefix))
         else:
             return range(len(self._changes))
-        while self.sort_next_block():
+        while self.sort_next_block():  # finish sorting, so that each block can be searched
             pass
-        found: list[int] = []
+        offsets: list[int] = []
         for block in [*self._blocks.values()]:
-            found += block[bisect_left(block, wanted, key=rank_at) : bisect_right(block, wanted, key=rank_at)]
-        return sorted(found)
+            offsets += block[
+                bisect_left(block, wanted_rank, key=rank_at) : bisect_right(block, wanted_rank, key=rank_at)
+            ]
+        return sorted(offsets)
 
     def _rank_at(self, offset: int, length: int | None = None) -> Rank:
         """Return the rank of a change's key. With `length`, a str key is cut to that many characters."""
-        place = place_of(self._changes[offset])
-        return _rank(place[:length] if type(place) is str else place)
+        key = place_of(self._changes[offset])
+        return _rank(key[:length] if type(key) is str else key)
 
 
 Rank: TypeAlias = tuple[bool, Any]
 
 
-def _rank(place: Hashable) -> Rank:
-    """Return something by which the places of keys of any type can be sorted."""
-    if type(place) is str:
-        return True, place
-    is_storable = type(place) is tuple and type(place[0]) is bytes
-    return False, place if is_storable else ()
+def _rank(key: Hashable) -> Rank:
+    """Return something by which canonical keys of any type can be sorted."""
+    if type(key) is str:
+        return True, key
+    is_storable = type(key) is tuple and type(key[0]) is bytes
+    return False, key if is_storable else ()
 
 
 class _KeptBatch(msgspec.Struct, gc=False):
@@ -351,19 +355,19 @@ class History:
         batches = map(self.batch, range(self.find(after), self.end))
         return any(change.key == key and change.revision > after for batch in batches for change in batch)
 
-    def changes_after(self, revision: int, most: float = inf) -> list[KeyChange] | None:
+    def changes_after(self, revision: int, limit: float = inf) -> list[KeyChange] | None:
         """Return all changes after a revision that readers can see, in order. Returns None if some were dropped or have
-        not been added yet, or if there are more than `most`."""
+        not been added yet, or if there are more than `limit`."""
         is_installing = self._machine.settled < 0  # a snapshot replaces the keys before it sets the revision
         if is_installing or not self._reaches(self._machine.revision):
             return None
-        found: list[KeyChange] = []
+        changes: list[KeyChange] = []
         for batch in map(self.batch, range(self.find(revision), self.end)):
             first = bisect_right(batch, revision, key=attrgetter("revision"))
-            if len(found) + len(batch) - first > most:
+            if len(changes) + len(batch) - first > limit:
                 return None
-            found += batch[first:]
-        return found if revision >= self.oldest else None  # check last: `oldest` is updated before a batch is dropped
+            changes += batch[first:]
+        return changes if revision >= self.oldest else None  # check last: `oldest` is updated before a batch is dropped
 
     def _reaches(self, revision: int) -> bool:
         """Whether the changes up to a revision have been added. Waits briefly if the node's thread is about to."""
@@ -385,7 +389,7 @@ class History:
         if revision == self.newest:
             return
         for changes in self._machine.take_events():
-            if changes and changes[0].kind == "clear":
+            if changes and changes[0].kind == "clear":  # it stands for more removals than could be listed
                 self._drop_all(changes[0].revision)
                 self._announce_loss()
                 changes = changes[1:]
@@ -403,25 +407,26 @@ class History:
         if type(changes) is Removal:
             size += sum([len(item.stored_key) + len(item.value) for item in paced(changes.items)])
         else:
-            for each in changes:
-                size += len(each.stored_key) + len(each.previous or b"")
-        number = self.end
+            for change in changes:
+                size += len(change.stored_key) + len(change.previous or b"")
+        batch_number = self.end
         if count > self._most_entries or size > self.most_bytes:
             if changes[0].revision != changes[-1].revision:  # too large for one batch, so add each operation by itself
-                for _, command in groupby(changes, attrgetter("revision")):
-                    self.keep(tuple(command))
+                for _, of_operation in groupby(changes, attrgetter("revision")):
+                    self.keep(tuple(of_operation))
                 return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
             self._entries += count
             self._bytes += size
             if self._entries > self._most_entries or self._bytes > self.most_bytes:
+                # Drop more than is added, so that an excess shrinks. A mass deletion leaves that to later writes.
                 self._make_room(DROP_AT_ONCE + (0 if type(changes) is Removal else 2 * count), size)
-            self._batches[number] = _KeptBatch(changes, size)
+            self._batches[batch_number] = _KeptBatch(changes, size)
             self.end += 1
         if self.waiters.opened:
             self.waiters.settle()
-            self.waiters.find(changes, number)
+            self.waiters.find(changes, batch_number)
 
     def _make_room(self, most_dropped: int, size: int) -> None:
         """Drop old batches to make room for a new one of `size` bytes, which the totals already include. Stop after
@@ -457,7 +462,7 @@ class History:
     def reset(self) -> None:
         """Drop the history, because the changes that led to the current state are unknown: a snapshot was installed, or
         the cluster was recovered."""
-        self._machine.take_events()
+        self._machine.take_events()  # discards them
         revision = self._machine.revision
         if revision != self.newest:
             self._drop_all(revision)
@@ -531,7 +536,7 @@ class Cursor:
         self.history = history
         self._process = process_id()
         self._armed = False
-        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the number of a large batch, and `_offsets_in` it
+        self._offsets: tuple[int, Sequence[int]] = (-1, ())  # the last batch number and result of `_offsets_in`
         self._next: tuple[int, int] | None = (history.find(after), 0)
         """The batch and the item where the search continues, or None while the cursor is armed."""
         if after < history.oldest:
@@ -550,17 +555,17 @@ class Cursor:
         Until `passed` is called, each call returns the same changes. Raises `HistoryLost` if they were dropped.
         """
         while True:
-            if self._next is None:
+            if self._next is None:  # the cursor is armed: see whether the node's thread has reported a batch
                 # Read `announced` first, because `follow` sets it last.
                 announced = self.history.announced
-                first = self.first
-                if first is None:
+                first_batch = self.first
+                if first_batch is None:
                     self.revision = max(self.revision, announced)
                     return None
-                self._next = (first, 0)  # no earlier change is relevant to the watcher
-            found = self._find_next(self.revision, *self._next)
-            if found is not None:
-                return found
+                self._next = (first_batch, 0)  # no earlier change is relevant to the watcher
+            changes = self._find_next(self.revision, *self._next)
+            if changes is not None:
+                return changes
             self._next = None
 
     def passed(self, found: Found) -> None:
@@ -576,29 +581,31 @@ class Cursor:
             raise self._lost()
         self._look_ahead(revision, first, 0)
 
-    def _look_ahead(self, revision: int, batch: int, at: int) -> None:
-        following: tuple[int, int] | None = (batch, at)
+    def _look_ahead(self, revision: int, batch: int, offset: int) -> None:
+        """Move the cursor to `revision`, and search for the next relevant changes, starting at an offset in a batch."""
+        next_position: tuple[int, int] | None = (batch, offset)
         try:
-            found = self._find_next(revision, batch, at)
-            following = None if found is None else (found.batch, found.start)
+            found = self._find_next(revision, batch, offset)
+            next_position = None if found is None else (found.batch, found.start)
         except HistoryLost:
             pass  # the next read raises it again
-        self._next = following
+        self._next = next_position
         self.revision = revision
 
-    def _find_next(self, past: int, number: int, at: int) -> Found | None:
-        """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
+    def _find_next(self, after: int, batch_number: int, offset: int) -> Found | None:
+        """Find the first relevant changes after the revision `after`, starting at an offset in a batch. If there are
+        none, arm the cursor, so that the next such change wakes it, and return None."""
         history = self.history
         while True:
             end = history.end
-            while number < end:
-                batch = history.batch(number)
-                if not batch and past < history.oldest:
+            while batch_number < end:
+                batch = history.batch(batch_number)
+                if not batch and after < history.oldest:
                     raise self._lost()
-                if at < len(batch) and (found := self._find_in(batch, number, at, past)) is not None:
+                if offset < len(batch) and (found := self._find_in(batch, batch_number, offset, after)) is not None:
                     return found
-                number += 1
-                at = 0
+                batch_number += 1
+                offset = 0
             if self.first is not None:  # it was woken for changes that it has already read
                 self._armed = False
                 self.first = None
@@ -607,18 +614,19 @@ class Cursor:
             history.waiters.arm(self)  # then look again, because a change may have been added just before
             self._armed = True
 
-    def _find_in(self, batch: Sequence[KeyChange], number: int, at: int, past: int) -> Found | None:
-        """Find the first relevant changes after revision `past` in one batch, from the offset `at` on."""
+    def _find_in(self, batch: Sequence[KeyChange], batch_number: int, from_offset: int, after: int) -> Found | None:
+        """Search one batch, starting at `from_offset`, for the first revision after `after` that has relevant changes.
+        Return all relevant changes of that revision, or None."""
         covers = self.interest.covers
-        offsets = range(len(batch)) if len(batch) <= FEW_CHANGES else self._offsets_in(batch, number)
-        for first in range(bisect_left(offsets, at), len(offsets)):
-            start = offsets[first]
+        offsets = range(len(batch)) if len(batch) <= FEW_CHANGES else self._offsets_in(batch, batch_number)
+        for position in range(bisect_left(offsets, from_offset), len(offsets)):
+            start = offsets[position]
             revision = batch[start].revision
-            if revision > past and covers(place_of(batch[start])):
+            if revision > after and covers(place_of(batch[start])):
                 stop = bisect_right(batch, revision, start, key=attrgetter("revision"))
-                candidates = map(batch.__getitem__, offsets[first : bisect_left(offsets, stop)])
+                candidates = map(batch.__getitem__, offsets[position : bisect_left(offsets, stop)])
                 changes = [change for change in candidates if covers(place_of(change))]
-                return Found(revision, changes, number, start, stop)
+                return Found(revision, changes, batch_number, start, stop)
         return None
 
     def _offsets_in(self, batch: Sequence[KeyChange], number: int) -> Sequence[int]:
@@ -658,7 +666,7 @@ class Tap:
         self._history = history
         self._is_watch = is_watch
         history.waiters.opened[self] = None
-        history.copying += not is_watch
+        history.copying += not is_watch  # so that `History.watchers` counts only watches
 
     @property
     def has_lost(self) -> bool:
@@ -670,18 +678,19 @@ class Tap:
         return first < 0 or (first < history.end and not history.batch(first))
 
     def take(self) -> range | None:
-        """Return the numbers of the batches that may have new changes of interest, or None if some were dropped. In
-        either case, continue with the next change."""
+        """Return the numbers of the batches that may have relevant changes since the last call, or None if some of them
+        were dropped. In either case, the tap moves to the end of the history, and is woken by the next relevant
+        change."""
         history = self._history
-        first = self.first
+        first_batch = self.first
         after = self.revision
         has_lost = self.has_lost
         self.first = None
         self.revision = max(after, history.newest)
         history.waiters.arm(self)
-        if first is None:
+        if first_batch is None:
             return range(history.end, history.end)
-        return None if has_lost else range(max(first, history.find(after)), history.end)
+        return None if has_lost else range(max(first_batch, history.find(after)), history.end)
 
     def close(self) -> None:
         """Stop following the history."""

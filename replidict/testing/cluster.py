@@ -22,7 +22,7 @@ from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
 from replidict.security import split_address
-from replidict.testing.faults import Clock, Failure, arm, have_passed, nothing_is_due, steal_lock
+from replidict.testing.faults import Clock, Failure, arm, nothing_is_due, steal_lock
 
 # -- ports ------------------------------------------------------------------------------------------------------------
 #
@@ -45,17 +45,17 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
     worker_name = os.environ.get("PYTEST_XDIST_WORKER", "")  # usually "gw3", but `--tx` can give it any name
     worker = int("".join(filter(str.isdecimal, worker_name)) or 0)
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    own = ports[worker % workers :: workers]
-    found = list[int]()
-    avoided = [*_recent][: len(own) // 2]
-    while len(found) < count:
-        port = _draw.choice(own)
-        if port not in found and port not in avoided:
+    worker_ports = ports[worker % workers :: workers]
+    chosen = list[int]()
+    recent_ports = [*_recent][: len(worker_ports) // 2]
+    while len(chosen) < count:
+        port = _draw.choice(worker_ports)
+        if port not in chosen and port not in recent_ports:
             with socket.socket() as probe, suppress(OSError):  # the port is in use
                 probe.bind(("127.0.0.1", port))
-                found.append(port)
-    _recent.extendleft(found)
-    return [f"127.0.0.1:{port}" for port in found]
+                chosen.append(port)
+    _recent.extendleft(chosen)
+    return [f"127.0.0.1:{port}" for port in chosen]
 
 
 def reserve(address: str) -> socket.socket:
@@ -226,7 +226,7 @@ class Cluster:
         running and connected."""
         for group in self._reachable():
             if self._is_majority(group):
-                return self._until(partial(self._leaders, group), f"nodes {group} agree on a leader")[0]
+                return self._wait_until(partial(self._agreed_leader, group), f"nodes {group} agree on a leader")[0]
         return None
 
     def kill(self, i: int) -> None:
@@ -237,7 +237,7 @@ class Cluster:
         Raises:
             ValueError: There is no such node, or it is not running.
         """
-        d = self._running(i)
+        d = self._running_dict(i)
         if i in self._paused:
             self._paused.pop(i).set()
         runner_of(d).close(farewell=False)
@@ -250,8 +250,8 @@ class Cluster:
         Raises:
             ValueError: There is no such node, or it is running.
         """
-        self._check(i)
-        if i in self._up():
+        self._check_index(i)
+        if i in self._running_nodes():
             raise ValueError(f"node {i} is running: call kill({i}) first")
         self[i].close()
         if i in self._down:
@@ -268,7 +268,7 @@ class Cluster:
         Raises:
             ValueError: There is no such node, it is not running, or it is already paused.
         """
-        d = self._running(i)
+        d = self._running_dict(i)
         if i in self._paused:
             raise ValueError(f"node {i} is paused already")
         paused = Latch()
@@ -278,7 +278,7 @@ class Cluster:
         node = runner_of(d).node
 
         def block() -> None:
-            if node.is_unconfirmed:  # a paused node could not fall back for its readers
+            if node.is_unconfirmed:  # readers would wait for this thread to show the copy, so show it now
                 node.show_copy()
             paused.set()
             resumed.wait()
@@ -293,7 +293,7 @@ class Cluster:
         Raises:
             ValueError: There is no such node, or it is not paused.
         """
-        self._check(i)
+        self._check_index(i)
         if i not in self._paused:
             raise ValueError(f"node {i} is not paused")
         self._paused.pop(i).set()
@@ -315,12 +315,12 @@ class Cluster:
         seen: set[int] = set()
         for group in groups:
             for i in group:
-                self._check(i)
+                self._check_index(i)
                 if i in seen:
                     raise ValueError(f"node {i} is in two groups")
                 seen.add(i)
-        alone = [frozenset((i,)) for i in range(len(self)) if i not in seen]
-        self._groups = (*map(frozenset, groups), *alone)
+        isolated = [frozenset((i,)) for i in range(len(self)) if i not in seen]
+        self._groups = (*map(frozenset, groups), *isolated)
         self._apply_partition()
         self._settle()
 
@@ -333,8 +333,8 @@ class Cluster:
     def fail_next(self, error: Failure, *, applied: bool = False, node: int | None = None) -> None:
         """Make the next write on one node fail. If `node` is None, the next write on any node fails. See
         `replidict.testing.fail_next`."""
-        nodes = self._up() if node is None else [node]
-        arm([self._running(i) for i in nodes], error, applied)
+        nodes = self._running_nodes() if node is None else [node]
+        arm([self._running_dict(i) for i in nodes], error, applied)
 
     def steal_lock(self, name: str) -> int:
         """Take a lock away from its holder, and wait until all nodes of the majority have applied the change. See
@@ -356,18 +356,18 @@ class Cluster:
         if not self._dicts:
             raise RuntimeError("the nodes of a Cluster run only inside its block: `with Cluster() as cluster:`")
 
-    def _check(self, i: int) -> None:
+    def _check_index(self, i: int) -> None:
         self._check_entered()
         if isinstance(i, bool) or not isinstance(i, int) or not 0 <= i < len(self):
-            raise ValueError(f"there is no node {i!r}: they are 0 to {len(self) - 1}")
+            raise ValueError(f"there is no node {i!r}: the nodes are numbered 0 to {len(self) - 1}")
 
-    def _running(self, i: int) -> Dict:
-        self._check(i)
-        if i not in self._up():
+    def _running_dict(self, i: int) -> Dict:
+        self._check_index(i)
+        if i not in self._running_nodes():
             raise ValueError(f"node {i} is not running: call restart({i}) first")
         return self[i]
 
-    def _up(self) -> list[int]:
+    def _running_nodes(self) -> list[int]:
         """Return the running nodes, including paused ones."""
         return [i for i, d in enumerate(self._dicts) if i not in self._down and runner_of(d).node.failure is None]
 
@@ -382,32 +382,32 @@ class Cluster:
     def _apply_partition(self) -> None:
         for group in self._groups:
             others = [address for i, address in enumerate(self._addresses) if i not in group]
-            for i in group.intersection(self._up()):
+            for i in group.intersection(self._running_nodes()):
                 transport: Any = runner_of(self[i]).node.engine.transport
                 self._in_thread(i, partial(transport.cut, others))
 
     def _reachable(self) -> list[list[int]]:
         """Return the groups of running nodes that can reach each other."""
-        awake = set(self._up()) - self._paused.keys()
+        awake = set(self._running_nodes()) - self._paused.keys()
         return [sorted(group & awake) for group in self._groups]
 
     def _is_majority(self, group: list[int]) -> bool:
         return 2 * len(group) > len(self)
 
-    def _leaders(self, group: list[int]) -> list[int]:
+    def _agreed_leader(self, group: list[int]) -> list[int]:
         """Return `[leader]` if all nodes of the group are connected to each other and follow the same leader. Otherwise
         return an empty list."""
         statuses = {i: self._dicts[i].status() for i in group}
         addresses = {status.address for status in statuses.values()}
         leading = [i for i, status in statuses.items() if status.is_leader]
-        connected = all(addresses - {status.address} <= set(status.connected) for status in statuses.values())
-        followed = len({status.leader for status in statuses.values()}) == 1
-        return leading if connected and followed and len(leading) == 1 else []
+        all_connected = all(addresses - {status.address} <= set(status.connected) for status in statuses.values())
+        all_follow_one = len({status.leader for status in statuses.values()}) == 1
+        return leading if all_connected and all_follow_one and len(leading) == 1 else []
 
     def _is_settled(self, group: list[int]) -> bool:
         if not self._is_majority(group):
             return all(self._dicts[i].status().leader is None for i in group)
-        return bool(self._leaders(group)) and all(self._dicts[i].wait_ready(0.5) for i in group)
+        return bool(self._agreed_leader(group)) and all(self._dicts[i].wait_ready(0.5) for i in group)
 
     def _settle(self) -> None:
         """Wait until the nodes that form a majority agree on a leader and have the same data, and all other nodes know
@@ -415,29 +415,29 @@ class Cluster:
         for group in self._reachable():
             agreed = "agree on a leader and have the same data"
             what = agreed if self._is_majority(group) else "know that they have no leader"
-            self._until(partial(self._is_settled, group), f"nodes {group} {what}")
+            self._wait_until(partial(self._is_settled, group), f"nodes {group} {what}")
 
-    def _until(self, condition: Callable[[], Found], what: str) -> Found:
+    def _wait_until(self, condition: Callable[[], Found], what: str) -> Found:
         """Wait until `condition` returns a truthy value, and return it. Raises `TimeoutError` if that takes more than
         `TIMEOUT` seconds. `what` describes the condition in the error message."""
         deadline = clock() + TIMEOUT
-        while not (found := condition()):
+        while not (result := condition()):
             if clock() >= deadline:
                 states = [d.status() for d in self._dicts]
                 raise TimeoutError(f"timed out after {TIMEOUT:g} s of waiting until {what}: {states}")
             time.sleep(POLL_INTERVAL)
-        return found
+        return result
 
     def _elapse(self, seconds: float) -> None:
         """Advance the cluster's clock, which decides what has expired, and then the clocks of the lease holders."""
         leader = self.leader()
-        nodes = {i: runner_of(self[i]).node for i in self._up()}
-        shown = max((node.cluster_clock.now() for node in nodes.values()), default=0) + round(seconds * 1000)
+        nodes = {i: runner_of(self[i]).node for i in self._running_nodes()}
+        new_time_ms = max((node.cluster_clock.now() for node in nodes.values()), default=0) + round(seconds * 1000)
         for i in sorted(nodes, key=lambda i: i != leader):  # the leader first, because its clock is authoritative
-            self._in_thread(i, partial(have_passed, nodes[i], shown))
+            self._in_thread(i, partial(nodes[i].cluster_clock.skip_to, new_time_ms))
         if leader is not None:
             node = nodes[leader]
-            self._until(
+            self._wait_until(
                 lambda: node.call(partial(nothing_is_due, node)).result(), "the expired keys and leases are removed"
             )
             self._settle()

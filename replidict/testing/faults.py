@@ -58,16 +58,17 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
     if applied and isinstance(failure, NotCommitted):
         raise ValueError("applied=True: a write that raises NotCommitted is certainly not applied; use OutcomeUnknown")
     all_proposals = [d._runner.copy.proposals for d in dicts]
-    once = [failure]  # the first write pops the failure and raises it; no other write can
+    unused_failure = [failure]  # the first write pops the failure and raises it; no other write can
 
-    def answered_otherwise(proposals: Proposals, write: Write) -> bool:
+    def intercept(proposals: Proposals, write: Write) -> bool:
+        """Fail this write if it is the first that changes keys. Returns whether it was intercepted."""
         is_write = any(part.traits.is_write for part in cmd.parts_of(write.operation))
         if not is_write or write.operation is NOTHING.operation:
             return False
         for each in all_proposals:
             each.intercept = None
         try:
-            failure = once.pop()
+            failure = unused_failure.pop()
         except IndexError:
             return False
         if applied:
@@ -77,15 +78,15 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
         return True
 
     for proposals in all_proposals:
-        proposals.intercept = partial(answered_otherwise, proposals)
+        proposals.intercept = partial(intercept, proposals)
 
 
 def _apply(proposals: Proposals, write: Write, failure: ReplidictError) -> None:
     """Submit the operation of a write. Once it is applied, the write raises `failure`. If the operation itself fails,
     its error is raised instead."""
     write.sent = True
-    really = Write(write.operation, write.size, lambda: _answer(write, really.error or failure))
-    proposals.submit(really)
+    real_write = Write(write.operation, write.size, lambda: _answer(write, real_write.error or failure))
+    proposals.submit(real_write)
 
 
 def _answer(write: Write, failure: ReplidictError) -> None:
@@ -118,9 +119,9 @@ def steal_lock(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], name: str) -> 
     Returns:
         The number of holders that lost the lock or a permit.
     """
-    found = dict_of(d)
-    found.barrier()
-    return sum(found.break_lock(name, token=info.token) for info in found.locks() if info.name == name)
+    sync_dict = dict_of(d)
+    sync_dict.barrier()
+    return sum(sync_dict.break_lock(name, token=info.token) for info in sync_dict.locks() if info.name == name)
 
 
 # -- time travel ------------------------------------------------------------------------------------------------------
@@ -189,12 +190,6 @@ class Clock:
             if lock.acquire(timeout=min(left, POLL_INTERVAL)):
                 return True
         return lock.acquire(blocking=False)
-
-
-def have_passed(node: RaftNode, milliseconds: int) -> None:
-    """Advance this node's view of the cluster's clock to `milliseconds`, unless it is already past that. Runs in the
-    node's thread."""
-    node.cluster_clock.skip_to(milliseconds)
 
 
 def nothing_is_due(node: RaftNode) -> bool:

@@ -379,7 +379,7 @@ def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
         Client(address, security=plain)
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        pytest.raises(UnreachableError, match=r"nothing heard within 0\.2 s"),
+        pytest.raises(UnreachableError, match=r"no answer within 0\.2 s"),
     ):
         Client(f"127.0.0.1:{silent.getsockname()[1]}", security=plain, timeout=0.2)
     monkeypatch.setattr(sockets, "resolve", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown")))
@@ -409,12 +409,12 @@ def test_a_connection_lost_between(node: Dict, client: Client) -> None:
     """Once the connection is lost, further writes raise `NotCommitted`, and reads raise `UnreachableError`."""
     exercise(client, node, "key")
     node.close()
-    with pytest.raises(NotCommitted, match="lost before this was asked"):
+    with pytest.raises(NotCommitted, match="lost before the request was sent"):
         client.request(msg.DeleteRequest, encode_key("key"))
-    with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
+    with pytest.raises(UnreachableError, match=r"disconnected from .*: the connection was lost before"):
         client.request(msg.GetStatusRequest)
     client.close()
-    with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
+    with pytest.raises(UnreachableError, match=r"disconnected from .*: the connection was lost before"):
         client.request(msg.GetStatusRequest)
 
 
@@ -432,7 +432,7 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
         read = pool.submit(reader.request, msg.GetRequest, key, True)
         wait_until(lambda: under_way(node) == 2, "both have asked")
         node.close()
-        with pytest.raises(OutcomeUnknown, match=r"lost: .* may or may not be done"):
+        with pytest.raises(OutcomeUnknown, match=r"lost: .* may or may not have taken effect"):
             write.result(30)
-        with pytest.raises(UnreachableError, match=r"no answer from .*: lost"):
+        with pytest.raises(UnreachableError, match=r"no answer from .*: the connection was lost"):
             read.result(30)

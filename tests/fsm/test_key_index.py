@@ -421,7 +421,7 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
     thread, which in a forked child would never finish.
     """
     machine = _with_entries(key_index.MANY_KEYS + 1)
-    look_up = key_ranges._look_up
+    look_up = key_ranges._existing_items
     lengths = []
 
     def list_meanwhile(*arguments: Any) -> Any:
@@ -432,5 +432,5 @@ def test_listing_a_large_sub_dict_does_not_wait_for_another_thread(monkeypatch: 
         assert lengths
         return look_up(*arguments)
 
-    monkeypatch.setattr(key_ranges, "_look_up", list_meanwhile)
+    monkeypatch.setattr(key_ranges, "_existing_items", list_meanwhile)
     assert [len(items_under(machine, "s"))] == lengths

@@ -37,7 +37,7 @@ def test_submit_waits_for_room(d, size, queued):
     """`submit` blocks when the unconfirmed writes reach the limit, by their number or by their bytes. Once the node
     runs again, all writes are applied in the order of submission.
     """
-    under_way = runner_of(d).futures._under_way
+    under_way = runner_of(d).futures._pending
     with ThreadPoolExecutor(1) as pool, standing_still(d):
         submitting = pool.submit(submit_all, d, size)
         wait_until(lambda: submitting.done() or any(each._answered._waiting for each in under_way.copy()), "it waits")

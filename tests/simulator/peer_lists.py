@@ -58,10 +58,10 @@ class _Transport(SimulatedTransport):
     site: Site
 
     @override
-    def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
+    def _on_call(self, connection: SimulatedConnection, node: Node | None) -> None:
         caller = connection.other(self.address)
         if self.site.cluster_ids[caller] == self.site.cluster_ids[self.address]:
-            super()._called(connection, node)
+            super()._on_call(connection, node)
         else:
             self._network.refuse(connection, caller, "cluster", "it belongs to another cluster")
 

@@ -80,7 +80,7 @@ class AttachedAdmin(RemoteAdmin):
     def make(self, path: str | os.PathLike[str]) -> Backup:
         """Have the node write a backup to this path."""
         target = os.fspath(expand_home(path).absolute())
-        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
+        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, while_node_is_alive=True)
         if reply is None or reply.backup is None:
             raise ReplidictError(
                 f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "

@@ -106,29 +106,31 @@ class SimulatedBackground:
         self._closed = False
 
     def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
-        """Schedule a function. The returned `Call` gets the result after a simulated delay."""
+        """Schedule a function to run after the jobs before it. Half of its simulated duration passes before it runs,
+        and half afterwards. Only then does the returned `Call` get the result."""
         job = Call(partial(function, *arguments))
         call = Call(job.result)
         begin = max(self._free_at, self._loop.now)
-        work = self._machine.job_time()
-        rest = self._machine.job_time()
-        self._free_at = begin + work + rest
+        time_before_run = self._machine.job_time()
+        time_after_run = self._machine.job_time()
+        self._free_at = begin + time_before_run + time_after_run
 
         def run() -> None:
             if not self._closed:
                 self._machine.before_job(function, *arguments)
                 job.run()
-                self._loop.after(rest, answer)
+                self._loop.after(time_after_run, answer)
 
         def answer() -> None:
             if not self._closed:
                 call.run()
 
-        self._loop.at(begin + work, run)
+        self._loop.at(begin + time_before_run, run)
         return call
 
     def put(self, key: Hashable, work: Callable[[], object]) -> bool:
-        """Schedule a job that may call the node. After a simulated delay, it runs at the beginning of a step."""
+        """Schedule a job that may call the node, unless one with this key is already waiting. After a simulated delay,
+        it runs at the beginning of a step. Returns False after `close`."""
 
         def run() -> None:
             self._waiting.remove(key)
@@ -299,7 +301,7 @@ class Machine:
         self._timer: Timer | None = None
         self._busy_until = 0.0
         self._stepping = False
-        self._hits = 0  # `disk.hits` when the node was started
+        self._disk_faults_at_start = 0  # `disk.hits` when the node was started
         self._idle_steps = 0
         # one entry per change of the clock's speed: (true time, clock reading, new speed)
         self._clock = [(0.0, self.rng.uniform(10.0, 10_000.0), 1.0)]
@@ -348,14 +350,14 @@ class Machine:
 
     def clock(self) -> float:
         """Return the time of the machine's clock."""
-        since, showed, rate = self._clock[-1]
-        return showed + (self.time - since) * rate
+        since, reading, rate = self._clock[-1]
+        return reading + (self.time - since) * rate
 
     def true_time(self, shown: float) -> float:
         """Return the true time at which the machine's clock reads `shown`."""
-        for since, showed, rate in reversed(self._clock):
-            if shown >= showed:
-                return since + (shown - showed) / rate
+        for since, reading, rate in reversed(self._clock):
+            if shown >= reading:
+                return since + (shown - reading) / rate
         return self._clock[0][0] - (self._clock[0][1] - shown)
 
     def reboot(self, uptime: float) -> None:
@@ -388,7 +390,7 @@ class Machine:
         self.incarnation += 1
         self.paused = False
         self.powered = True
-        self._hits = self.disk.hits
+        self._disk_faults_at_start = self.disk.hits
         cluster.trace.note(self.address, "start", f"incarnation {self.incarnation}")
         self._inbox = []
         self._idle_steps = 0
@@ -400,7 +402,7 @@ class Machine:
                 store.member.move(self.location)
             self.parts = NodeParts(store, self._settings(), self._environment(), node_class=SimulatedNode)
         except StorageError as error:
-            raise Violation("restart", f"{self.address} can't start on what it wrote itself: {error}") from error
+            raise Violation("restart", f"{self.address} can't restart from its own disk: {error}") from error
         assert isinstance(self.parts.node, SimulatedNode)
         self.node = self.parts.node
         self.node.feature_level.release = self.release
@@ -506,7 +508,7 @@ class Machine:
             return
         why = str(failure).replace(self.disk.uri, "its disk").replace(str(self.directory), "its directory")
         self.cluster.trace.note(self.address, "stop", why)  # without paths, which differ from run to run
-        self.node = node  # callbacks may use `self.node`
+        self.node = node  # `_gone` has reset it, but callbacks may use it while the node stops
         try:
             node.stop(failure)
         except Crash:
@@ -514,8 +516,9 @@ class Machine:
             self._abandon(node)
         finally:
             self.node = None
-        if self.disk.hits == self._hits and isinstance(failure, StorageError) and not self.differs:
-            raise Violation("fail-stop", f"{self.address} stopped although its disk is well: {failure}")
+        disk_was_healthy = self.disk.hits == self._disk_faults_at_start
+        if isinstance(failure, StorageError) and disk_was_healthy and not self.differs:
+            raise Violation("fail-stop", f"{self.address} stopped although its disk had no fault: {failure}")
         if isinstance(failure, RemovedError):
             self.removed = True
             self.cluster.observer.left(self)
@@ -585,7 +588,7 @@ class Machine:
             return
         time = max(time, self._busy_until)
         if self._timer is not None:
-            # A step that was scheduled while the node was starting may be due before the start has ended.
+            # Keep a pending step that is early enough, unless it would run while the machine is still busy.
             if self._timer.action is not None and self._busy_until <= self._timer.time <= time:
                 return
             self._timer.cancel()
@@ -604,8 +607,9 @@ class Machine:
             self.cluster.counters["spins"] += self._idle_steps == SPIN
             self._schedule_at(now + pause)
         else:
-            since, showed, rate = self._clock[-1]
-            self._schedule_at(min(since + (due - showed) / rate + 1e-9, now + LONGEST_PAUSE))
+            since, reading, rate = self._clock[-1]
+            true_due = since + (due - reading) / rate + 1e-9  # a little late, so that rounding can't make it early
+            self._schedule_at(min(true_due, now + LONGEST_PAUSE))
 
     def _step(self) -> None:
         """Deliver the queued network events, run the queued jobs and a step of the node, and schedule the next one."""
@@ -619,7 +623,7 @@ class Machine:
         inbox = self._inbox
         self._inbox = []
         engine = node.engine
-        before = (engine.state.last_applied, engine.log.last_index)
+        indexes_before = (engine.state.last_applied, engine.log.last_index)
         transport = self.transport
         assert transport is not None
         try:
@@ -647,7 +651,7 @@ class Machine:
         finally:
             self._stepping = False
             self.end_step()
-        if inbox or before != (engine.state.last_applied, engine.log.last_index):
+        if inbox or indexes_before != (engine.state.last_applied, engine.log.last_index):
             self._idle_steps = 0
         else:
             self._idle_steps += 1
@@ -723,15 +727,16 @@ class World:
         return machine
 
     def node_id_at(self, caller: Machine, address: str) -> Call[str]:
-        """Let a machine call an address, to find out which node answers there."""
+        """Simulate a machine asking which node runs at an address. After a delay, the returned `Call` gets that node's
+        id, or fails if it can't be reached."""
 
         def answer() -> str:
             network = self.network
             endpoint = self.network.endpoint_at(address)
-            called = self.machines.get(endpoint)
+            target = self.machines.get(endpoint)
             ends = (caller.endpoint, endpoint)
             is_blocked = network.blocked[ends] or network.blocked[endpoint, caller.endpoint]
-            node_id = self.answers_at.get(address) or (called.disk.node_id if called and called.reachable else None)
+            node_id = self.answers_at.get(address) or (target.disk.node_id if target and target.reachable else None)
             if node_id is None or is_blocked or network.refusing[frozenset(ends)]:
                 raise ReplidictError(f"no connection to {address}")
             return node_id

@@ -183,23 +183,28 @@ class Network:
         transport = self._transports.get(caller)
         if transport is None or called not in transport.wanted:
             return
-        end = self.endpoint_at(transport.engine.address_of(called))
-        pair = frozenset((caller, end))
-        present = self._connections.get(pair)
-        if present is not None and caller not in present.noticed:
-            if not present.opened or present.peers.get(caller) != called:
+        endpoint = self.endpoint_at(transport.engine.address_of(called))
+        pair = frozenset((caller, endpoint))
+        existing = self._connections.get(pair)
+        if existing is not None and caller not in existing.noticed:  # the caller believes that it has a connection
+            if not existing.opened or existing.peers.get(caller) != called:
                 self._call_again(caller, called)  # that connection may fail, or is to another member
             return
-        reachable = end in self.ends and end != caller and self.ends[end].reachable and self.ends[caller].reachable
+        reachable = (
+            endpoint in self.ends
+            and endpoint != caller
+            and self.ends[endpoint].reachable
+            and self.ends[caller].reachable
+        )
         reachable = reachable and not self.refusing[pair]
-        if not reachable or self.blocked[caller, end] or self.blocked[end, caller]:
+        if not reachable or self.blocked[caller, endpoint] or self.blocked[endpoint, caller]:
             self._call_again(caller, called)
             return
         self._numbers += 1
-        connection = SimulatedConnection(self._numbers, (caller, end), transport.hello, called)
+        connection = SimulatedConnection(self._numbers, (caller, endpoint), transport.hello, called)
         self._connections[pair] = connection
-        self.post(connection, end, "call")
-        self.loop.after(HANDSHAKE_TIMEOUT, partial(self._too_late, connection))
+        self.post(connection, endpoint, "call")
+        self.loop.after(HANDSHAKE_TIMEOUT, partial(self._cut_unless_open, connection))
 
     def endpoint_at(self, address: str) -> str:
         """Return the endpoint that a call to this address reaches, or an empty str if its machine has moved away."""
@@ -219,6 +224,7 @@ class Network:
     def _probe(
         self, connection: SimulatedConnection, caller: str, transport: SimulatedTransport | None, rounds: int
     ) -> None:
+        """Finish one round of `probe`, unless the caller's process has ended since it began."""
         called = connection.other(caller)
         if transport is None or self._transports.get(caller) is not transport:
             return
@@ -231,12 +237,13 @@ class Network:
         elif self.ends[called].alive and rounds:
             self.loop.after(ROUND_INTERVAL, partial(self.probe, connection, caller, rounds))
 
-    def _too_late(self, connection: SimulatedConnection) -> None:
+    def _cut_unless_open(self, connection: SimulatedConnection) -> None:
         if not connection.opened:
             self.cut(connection)
 
     def refuse(self, connection: SimulatedConnection, refused: str, code: str, why: str) -> None:
-        """Close a connection because the end `refused` was rejected by the other one."""
+        """Close a connection because one end has rejected the other, `refused`. For two codes, the refused end is told
+        why: "duplicate" during the handshake, and "identity" if it is the called node."""
         self.refused += 1
         self.trace.note("network", "refused", f"{connection.number} {connection.ends}: {why}")
         if code == "duplicate" and not connection.opened:
@@ -275,26 +282,26 @@ class Network:
         now = self.loop.now
         for address in connection.ends:
             channel = connection.channels[address]
-            under_way = channel.sent - channel.delivered - len(channel.stalled)
+            in_flight = channel.sent - channel.delivered - len(channel.stalled)
             # A random number of the messages in flight still arrives, unless they are held up or far too late.
-            hopeless = channel.stalled or channel.last_arrival > now + SILENCE_TIMEOUT
-            arrives = 0 if hopeless or self.rng.random() < 0.3 else self.rng.randint(0, under_way)
-            channel.lost_after = channel.delivered + arrives
+            none_can_arrive = channel.stalled or channel.last_arrival > now + SILENCE_TIMEOUT
+            arriving_count = 0 if none_can_arrive or self.rng.random() < 0.3 else self.rng.randint(0, in_flight)
+            channel.lost_after = channel.delivered + arriving_count
             channel.stalled.clear()
             if address in connection.noticed:
                 continue
             delay = self.rng.uniform(0.1, SILENCE_TIMEOUT) if slowly else self.rng.uniform(0.0, 0.02)
-            at = max(now + delay, channel.last_arrival if arrives else now)
-            self.loop.at(at, partial(self._notice, connection, address, "lost" if slowly else "closed"))
+            noticed_at = max(now + delay, channel.last_arrival if arriving_count else now)
+            self.loop.at(noticed_at, partial(self._notice, connection, address, "lost" if slowly else "closed"))
 
-    def _notice(self, connection: SimulatedConnection, address: str, how: Kind) -> None:
+    def _notice(self, connection: SimulatedConnection, address: str, kind: Kind) -> None:
         """Let one end notice that a connection was cut, and have it reconnect."""
         if address in connection.noticed:
             return
         connection.noticed.add(address)
         end = self.ends[address]
         if end.alive:
-            end.receive((how, connection, b""))
+            end.receive((kind, connection, b""))
         peer = connection.peers.get(address) or connection.other(address)
         if connection.opened:
             self.call(address, peer, self.rng.choice((0.0, 0.2, 0.5)) * self.rng.random())
@@ -322,7 +329,7 @@ class Network:
             connection = self._connections.get(frozenset(direction))
             if give_up and connection is not None and not connection.cut:
                 wait = self.rng.uniform(0.5, 1.25) * SILENCE_TIMEOUT
-                self.loop.after(wait, partial(self._give_up, connection, direction))
+                self.loop.after(wait, partial(self._cut_if_blocked, connection, direction))
 
     def refuse_between(self, pairs: Iterable[frozenset[str]]) -> None:
         """Reset the connections between these pairs of nodes, and refuse new ones."""
@@ -335,7 +342,7 @@ class Network:
         """Undo one call to `refuse_between`."""
         self.refusing -= Counter(pairs)
 
-    def _give_up(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
+    def _cut_if_blocked(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
         if self.blocked[direction]:
             self.cut(connection, slowly=True)
 
@@ -345,9 +352,9 @@ class Network:
         for direction in directions:
             connection = None if self.blocked[direction] else self._connections.get(frozenset(direction))
             if connection is not None and connection.channels[direction[1]].stalled:
-                self.loop.after(self.rng.uniform(0.0, 0.3), partial(self._flow, connection, direction))
+                self.loop.after(self.rng.uniform(0.0, 0.3), partial(self._deliver_stalled, connection, direction))
 
-    def _flow(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
+    def _deliver_stalled(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
         channel = connection.channels[direction[1]]
         if not self.blocked[direction] and not connection.cut:
             stalled = channel.stalled
@@ -402,14 +409,14 @@ class Network:
         channel.sent += 1
         channel.bytes += len(data)
         now = self.loop.now + self.ends[sender].lag
-        begins = max(channel.busy_until, now)
-        channel.busy_until = begins + len(data) / self.bandwidth.get((sender, receiver), inf)
+        sending_begins = max(channel.busy_until, now)
+        channel.busy_until = sending_begins + len(data) / self.bandwidth.get((sender, receiver), inf)
         delay = self._delay(sender, receiver)
-        at = max(channel.last_arrival, channel.busy_until + delay)
-        channel.last_arrival = at
-        self.loop.at(at, partial(self._arrive, connection, receiver, channel.sent, kind, data))
-        if channel.busy_until - begins > TRICKLE_INTERVAL:
-            self.loop.at(begins + delay, partial(self._trickle, connection, receiver, channel.sent))
+        arrives_at = max(channel.last_arrival, channel.busy_until + delay)
+        channel.last_arrival = arrives_at
+        self.loop.at(arrives_at, partial(self._arrive, connection, receiver, channel.sent, kind, data))
+        if channel.busy_until - sending_begins > TRICKLE_INTERVAL:
+            self.loop.at(sending_begins + delay, partial(self._trickle, connection, receiver, channel.sent))
 
     def _trickle(self, connection: SimulatedConnection, receiver: str, number: int) -> None:
         """Deliver some bytes of a message, again and again until all of it has arrived."""
@@ -464,9 +471,9 @@ class SimulatedTransport(Transport):
         self.engine: MemberInterface = engine
         self._on_send = on_send
         self._store = engine.store
-        self._live: dict[str, SimulatedConnection] = {}
+        self._open_connections: dict[str, SimulatedConnection] = {}
         self._closed: dict[str, SimulatedConnection] = {}  # the most recent connection that each peer has closed
-        self._parting: set[SimulatedConnection] = set()  # connections from nodes that are not members
+        self._non_member_connections: set[SimulatedConnection] = set()  # connections from nodes that are not members
         self._destroyed = False
 
     @property
@@ -482,7 +489,7 @@ class SimulatedTransport(Transport):
     @override
     def dropNode(self, node: Node) -> None:
         self.wanted.pop(node.id, None)
-        connection = self._live.pop(node.id, None)
+        connection = self._open_connections.pop(node.id, None)
         if connection is not None:
             self._network.cut(connection)
             self._onNodeDisconnected(node)
@@ -497,7 +504,7 @@ class SimulatedTransport(Transport):
 
     def post(self, address: str, message: Message) -> bool:
         """Send a message to a peer. Returns False if there is no connection, or if too much data is in flight."""
-        connection = self._live.get(address)
+        connection = self._open_connections.get(address)
         if connection is None:
             return False
         self._on_send(address, message)
@@ -519,55 +526,56 @@ class SimulatedTransport(Transport):
         self._destroyed = True
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
-        self._live.clear()
+        self._open_connections.clear()
 
     def handle(self, event: Event) -> None:
-        """Process a network event, and notify the engine."""
+        """Process a network event, and notify the engine. "call", "answer" and "open" are the three steps of the
+        handshake, and "farewell" is an answer that carries the list of members."""
         kind, connection, data = event
         if kind == "call":
             hello = self._hello_of_peer(connection)
             connection.peers[self.address] = self.engine.name_of(hello.process.node_id, hello.address) or ""
-        address = connection.peers.get(self.address, "")
-        node = self.wanted.get(address)
-        live = self._live.get(address)
+        peer = connection.peers.get(self.address, "")
+        node = self.wanted.get(peer)
+        open_connection = self._open_connections.get(peer)
         if kind == "call":
-            self._called(connection, node)
+            self._on_call(connection, node)
         elif kind == "identity":
             hello = self._hello_of_peer(connection)
             self.engine.on_identity_conflict(hello.address, hello.lineage)
-        elif connection in self._parting:
+        elif connection in self._non_member_connections:
             self._parted(connection, kind, data)
-        elif node is None:
+        elif node is None:  # the peer is no longer wanted
             self._network.cut(connection)
         elif kind == "message":
-            if live is connection:
-                self.engine.on_message(address, decode(data))
+            if open_connection is connection:
+                self.engine.on_message(peer, decode(data))
         elif kind == "partial":
-            if live is connection:
-                self.engine.on_partial_message(address)
+            if open_connection is connection:
+                self.engine.on_partial_message(peer)
         elif kind == "duplicate":
-            self.engine.on_duplicate(address, data.decode())
+            self.engine.on_duplicate(peer, data.decode())
         elif kind in ("lost", "closed"):
-            if live is connection:
+            if open_connection is connection:
                 self._lose(connection, node, kind)
         elif kind == "refused":
-            if live is None and self._closed.get(address) is connection:
-                self.engine.peer_refused(address)
-        elif self._admits(event):
+            if open_connection is None and self._closed.get(peer) is connection:
+                self.engine.peer_refused(peer)
+        elif self._admits(event):  # the kind is "answer", "open" or "farewell"
             if kind == "answer":
                 self._network.post(connection, connection.other(self.address), "open")
             self._open(connection, node)
             if kind == "farewell":
-                self.engine.on_message(address, decode(data))
+                self.engine.on_message(peer, decode(data))
 
     def _lose(self, connection: SimulatedConnection, node: Node, kind: Kind) -> None:
-        del self._live[node.id]
+        del self._open_connections[node.id]
         self._onNodeDisconnected(node)
         if kind == "closed":
             self._closed[node.id] = connection
             self.engine.peer_closed(node.id, self._hello_of_peer(connection).may_hold_lease)
 
-    def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
+    def _on_call(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
         event: Event = ("call", connection, b"")
         connection.hellos[self.address] = self.hello
@@ -584,7 +592,7 @@ class SimulatedTransport(Transport):
     def _ask_for_members(self, event: Event) -> None:
         """Go on with the handshake of a node that is not a member, only to get its list of members."""
         kind, connection, data = event
-        self._parting.add(connection)
+        self._non_member_connections.add(connection)
         if kind == "call":
             self._network.bid_farewell(connection, encode(self.engine.members_are()))
         elif kind == "answer":
@@ -599,16 +607,18 @@ class SimulatedTransport(Transport):
         hello = self._hello_of_peer(connection)
         name = connection.peers[self.address]
         if is_another(self.engine, name, hello):
-            refused: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
+            code_and_reason: tuple[str, str] | None = "moved", f"another member has the address {hello.address} now"
         else:
-            refused = refusal(self.engine, name, hello, is_last_check=kind != "call")
-        if refused is not None and refused[0] == "member":
+            code_and_reason = refusal(self.engine, name, hello, is_last_check=kind != "call")
+        if code_and_reason is not None and code_and_reason[0] == "member":  # the other end is not a member
             self._ask_for_members(event)
-        elif refused is not None:
-            self._network.refuse(connection, endpoint, *refused)
-        elif (live := self._live.get(name)) is not None and endpoint not in live.ends:
-            raise Violation("one process", f"{self.address} accepts {endpoint} while it is connected to {live.ends}")
-        return refused is None
+        elif code_and_reason is not None:
+            self._network.refuse(connection, endpoint, *code_and_reason)
+        elif (existing := self._open_connections.get(name)) is not None and endpoint not in existing.ends:
+            raise Violation(
+                "one process", f"{self.address} accepts {endpoint} while it is connected to {existing.ends}"
+            )
+        return code_and_reason is None
 
     def _parted(self, connection: SimulatedConnection, kind: Kind, data: bytes) -> None:
         """Close the connection to a node that is not a member, and pass its list of members to the engine. Other
@@ -616,17 +626,17 @@ class SimulatedTransport(Transport):
         message = decode(data) if kind == "message" else None
         if message is not None and not isinstance(message, MembersAre):
             return
-        self._parting.discard(connection)
+        self._non_member_connections.discard(connection)
         self._network.cut(connection)
         if message is not None:
             self.engine.on_non_member(message, self._hello_of_peer(connection).lineage)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True
-        if node.id in self._live:
-            self._network.cut(self._live[node.id])  # the peer must notice that the old connection is gone
+        if node.id in self._open_connections:
+            self._network.cut(self._open_connections[node.id])  # the peer must notice that the old connection is gone
             self._onNodeDisconnected(node)
-        self._live[node.id] = connection
+        self._open_connections[node.id] = connection
         hello = self._hello_of_peer(connection)
         self.engine.identify(node.id, hello.process, hello.address)
         self._onNodeConnected(node)

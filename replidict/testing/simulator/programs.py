@@ -201,7 +201,7 @@ class ProgramLoop(AbstractEventLoop):
         self._world = machine.cluster.loop
         self._on_error = on_error
         self._ready: deque[Handle] = deque()
-        self._coming = False
+        self._is_run_scheduled = False
         self._tasks: list[Task[Any]] = []
         self.over = False
         """Whether the process has ended."""
@@ -210,7 +210,7 @@ class ProgramLoop(AbstractEventLoop):
         """End the process: drop all callbacks and close all coroutines."""
         self.over = True
         self._ready.clear()
-        outer = asyncio._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(None)  # makes a coroutine fail if it tries to wait in a `finally` block
         try:
             for task in self._tasks:
@@ -219,27 +219,29 @@ class ProgramLoop(AbstractEventLoop):
                     with suppress(BaseException):  # the process has ended, so nobody handles its errors
                         coroutine.close()  # runs its `finally` blocks now rather than at an unpredictable time
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer_loop)
         self._tasks.clear()
 
     def resume(self) -> None:
         """Continue after the machine was paused."""
         if self._ready:
-            self._arrange()
+            self._schedule_run()
 
-    def _arrange(self) -> None:
-        if not self._coming and not self.over:
-            self._coming = True
+    def _schedule_run(self) -> None:
+        if not self._is_run_scheduled and not self.over:
+            self._is_run_scheduled = True
             self._world.at(self._machine.step_end, self._run_ready)
 
     def _run_ready(self) -> None:
-        self._coming = False
+        """Run the callbacks that are ready, and those that they schedule, unless the machine is paused or still in a
+        step."""
+        self._is_run_scheduled = False
         if self._machine.paused:
             return
         if self._world.now < self._machine.step_end:
-            self._arrange()
+            self._schedule_run()
             return
-        outer = asyncio._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
             for _ in range(MOST_AT_ONCE):
@@ -248,14 +250,17 @@ class ProgramLoop(AbstractEventLoop):
                 handle = self._ready.popleft()
                 if not handle.cancelled():
                     handle._run()
-            raise Violation("progress", f"a program made {MOST_AT_ONCE:,} steps without letting time pass")
+            raise Violation(
+                "progress",
+                f"a program ran {MOST_AT_ONCE:,} callbacks without letting time pass: look for an endless loop",
+            )
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer_loop)
 
     def _due(self, handle: Handle) -> None:
         if not handle.cancelled() and not self.over:
             self._ready.append(handle)
-            self._arrange()
+            self._schedule_run()
 
     # -- the interface of asyncio -------------------------------------------------------------------------------------
 
@@ -385,15 +390,16 @@ class Program:
             self._resume()
 
     def _start(self) -> None:
+        """Create the event loop of a process that has just started, and begin the workload."""
         node = self._machine.node
         assert node is not None
         node.locks.holder = f"{self.name} on {self._machine.address}"
-        self._loop = ProgramLoop(self._machine, self._judge)  # type: ignore[abstract]  # workloads need no more methods
+        self._loop = ProgramLoop(self._machine, self._fail_if_unexpected)  # type: ignore[abstract]  # workloads need no more methods
         begin = partial(self._begin, self._loop)
         if node.is_readable:
             begin()
         else:  # don't start before the copy can be read, because the workload's plain reads can't wait for it
-            node.call(lambda: None, lambda: self._world.loop.after(0.0, begin), reads=True)
+            node.call(lambda: None, done=lambda: self._world.loop.after(0.0, begin), reads=True)
 
     def _begin(self, loop: ProgramLoop) -> None:
         if loop.over or not self._again:
@@ -415,11 +421,11 @@ class Program:
     def _ended(self, task: asyncio.Task[object]) -> None:
         error = None if task.cancelled() else task.exception()
         self._world.trace.note(self.name, "end", "" if error is None else type(error).__name__)
-        if error is not None and not self._judge(error):  # restart, as a supervisor would
+        if error is not None and not self._fail_if_unexpected(error):  # restart, as a supervisor would
             assert self._loop is not None
             self._world.loop.after(RESTART_AFTER, partial(self._begin, self._loop))
 
-    def _judge(self, error: BaseException) -> bool:
+    def _fail_if_unexpected(self, error: BaseException) -> bool:
         """Make the simulation fail, unless the error is a `ReplidictError`, a `TimeoutError` or a group of these.
         Returns True if the error fails the simulation."""
         if BaseExceptionGroup("", [error]).split((ReplidictError, TimeoutError))[1] is None:

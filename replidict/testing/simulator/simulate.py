@@ -354,9 +354,9 @@ def _check_arguments(workload: object, nodes: object, seconds: object, faults: C
     if isinstance(nodes, bool) or not isinstance(nodes, int) or nodes < 1:
         raise ValueError(f"nodes={nodes!r}: must be a positive number of machines")
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds < 1e6:
-        raise ValueError(f"seconds={seconds!r}: must be a positive number of seconds")
+        raise ValueError(f"seconds={seconds!r}: must be a positive number of seconds, less than a million")
     if set(faults) - FAULTS.keys() or isinstance(faults, str):
-        raise ValueError(f"faults={faults!r}: must be some of {', '.join(map(repr, FAULTS))}")
+        raise ValueError(f"faults={faults!r}: must be a collection of these names: {', '.join(map(repr, FAULTS))}")
 
 
 @contextmanager
@@ -377,13 +377,14 @@ class _Run:
     def __init__(self, world: World, workload: Workload, seconds: float, faults: Collection[str]) -> None:
         self._world = world
         self._seconds = seconds
+        # The seed decides the speed of the network and the disks, and which few kinds of faults this run has.
         rng = random.Random(f"seed {world.seed} simulation")
         world.network.delay = rng.choice(((0.0002, 0.002), (0.001, 0.02), (0.0001, 0.08)))
         world.fsync_time = rng.choice((0.0003, 0.002, 0.02))
-        possible = [group for group in FAULTS if group in faults and (len(world.machines) > 1 or group in ALONE)]
-        groups = rng.sample(possible, min(len(possible), rng.choice((2, 3))))
+        possible_groups = [group for group in FAULTS if group in faults and (len(world.machines) > 1 or group in ALONE)]
+        groups = rng.sample(possible_groups, min(len(possible_groups), rng.choice((2, 3))))
         kinds = [kind for group in groups for kind in rng.sample(FAULTS[group], min(2, len(FAULTS[group])))]
-        pace = rng.choice((1.0, 2.0, 5.0)), rng.choice((0.5, 2.0, 5.0))
+        pace = rng.choice((1.0, 2.0, 5.0)), rng.choice((0.5, 2.0, 5.0))  # the interval between faults, and their length
         self._nemesis = Nemesis(world, rng, drift=DRIFT, kinds=kinds, pace=pace)
         world.trace.note("seed", str(world.seed), f"{kinds} every {pace[0]:g} s, for {pace[1]:g} s")
         machines = world.machines.values()
@@ -396,18 +397,18 @@ class _Run:
         if self._nemesis.kinds:
             self._nemesis.start()
             self._nemesis.revive()
-        self._go_on(self._seconds, lambda: False)
+        self._run_for(self._seconds, lambda: False)
         self._nemesis.stop()
         world.trace.note("seed", "faults end")
-        self._go_on(FINISHING, lambda: all(program.done for program in self._programs))
+        self._run_for(FINISHING, lambda: all(program.done for program in self._programs))
         for program in self._programs:
             program.cancel()
-        self._go_on(LEAVING, lambda: all(program.done for program in self._programs))
+        self._run_for(LEAVING, lambda: all(program.done for program in self._programs))
         if not all(program.done for program in self._programs):
             self._fail(f"a workload was cancelled, and has not ended within {LEAVING:g} s")
-        self._go_on(LEAVING, self._is_settled)
+        self._run_for(LEAVING, self._is_settled)
         if not self._is_settled():
-            self._fail(f"nodes are not equal within {LEAVING:g} s after the last fault")
+            self._fail(f"the faults have ended, but the nodes did not reach the same state within {LEAVING:g} s")
         if check is not None:
             self._check(check)
         trace = world.trace
@@ -415,7 +416,7 @@ class _Run:
             world.seed, len(self._programs), self._seconds, trace.digest(), trace.lines(), self._nemesis.counts
         )
 
-    def _go_on(self, seconds: float, enough: Callable[[], bool]) -> None:
+    def _run_for(self, seconds: float, enough: Callable[[], bool]) -> None:
         """Run for `seconds`, or until `enough` returns True. Raises `SimulationFailed` if a program fails."""
         loop = self._world.loop
         loop.run_until(loop.now + seconds, lambda: enough() or any(each.error for each in self._programs))
@@ -441,10 +442,10 @@ class _Run:
         try:
             if is_coroutine_function(check):
                 task = self._programs[0].run(check(dicts))  # type: ignore[arg-type]  # it is a coroutine
-                self._go_on(FINISHING, task.done)
+                self._run_for(FINISHING, task.done)
                 if not task.done():
                     self._fail(f"check has not ended within {FINISHING:g} s")
-                self._go_on(0.0, lambda: False)  # let tasks that failed at the same moment report their errors
+                self._run_for(0.0, lambda: False)  # let tasks that failed at the same moment report their errors
                 result = task.result()
             else:
                 result = check([each.sync for each in dicts])
