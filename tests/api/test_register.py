@@ -42,7 +42,7 @@ def elapse(d, seconds):
 def renew(d):
     """Make renewals due, and wait until the registrations of this process have checked their keys."""
     leases = copy_of(d).leases
-    for _ in range(2):  # a check follows its renewal
+    for _ in range(2):  # keys are checked after a renewal, so the second one shows that the first check is done
         elapse(d, TTL / 3)
         wait_until(lambda: min(map(leases.remaining, [*leases._held.values()])) > TTL * 2 / 3, "a renewal")
 
@@ -61,14 +61,14 @@ def test_the_key_exists_until_the_registration_is_closed(d):
 
 
 def test_coroutines(d):
-    """`register` works with `await` and with `async with`. A cancelled call leaves no key."""
+    """`d.aio.register` works with `await` and with `async with`. A cancelled call leaves no key and no lease."""
 
     async def main():
         async with d.aio.register("a", 1) as registration:
             await registration.update(2)
             assert d["a"] == 2
         await (await d.aio.register("b", 1)).close()
-        with standing_still(d):  # or the node may answer before the task has had to wait
+        with standing_still(d):  # blocks the node, so that it can't answer before the task is cancelled
             task = asyncio.ensure_future(d.aio.register("c", 1))
             await asyncio.sleep(0)
             task.cancel()
@@ -86,11 +86,12 @@ def test_the_latest_value_is_written_again(d):
     with d.watch("key") as watch:
         end_leases(d)
         changes = iter(watch)
-        assert [next(changes).events[0].value for _ in range(2)] == [None, "latest"]
+        assert [next(changes).events[0].value for _ in range(2)] == [None, "latest"]  # removed, then stored
 
 
 def test_a_key_that_somebody_else_removes(d):
-    """The key comes back after a replacement has exited, but not after it was deleted, and then that is reported."""
+    """If a second registration takes over the key and then closes, the first one stores its value again. If the program
+    deletes the key, it stays deleted, and `is_registered` becomes False."""
     with d.register("key", "old", ttl=TTL) as registration:
         with d.register("key", "new", ttl=TTL):
             renew(d)
@@ -98,6 +99,7 @@ def test_a_key_that_somebody_else_removes(d):
         renew(d)
         wait_until(lambda: d.get("key") == "old", "the key is back")
         assert registration.is_registered
+
         del d["key"]
         assert not registration.is_registered
         renew(d)
@@ -106,9 +108,11 @@ def test_a_key_that_somebody_else_removes(d):
 
 @pytest.mark.parametrize("is_in_history", [True, False])
 def test_a_replacement_that_exits_between_two_checks(d, is_in_history):
+    """A second registration takes over the key and closes before the first one has checked it. The first one stores its
+    value again, whether or not the watch history still shows what happened."""
     with d.register("key", "old", ttl=TTL):
         d.register("key", "new").close()
-        if not is_in_history:
+        if not is_in_history:  # push the second registration's changes out of the history
             copy_of(d).history._most_entries = 1
             d.update(a=1, b=2)
         renew(d)
@@ -116,28 +120,30 @@ def test_a_replacement_that_exits_between_two_checks(d, is_in_history):
 
 
 def test_an_old_value_never_overwrites_a_newer_one(d):
-    """Updates that race with the loss of the lease are stored in order."""
+    """While another thread ends the lease again and again, a registration is updated with increasing numbers. A watch
+    sees every number, and never an older one after a newer one."""
     with d.register("key", 0) as registration, d.watch("key") as watch, ThreadPoolExecutor(1) as pool:
-        losses = pool.submit(lambda: [end_leases(d) for _ in range(20)])
+        lease_losses = pool.submit(lambda: [end_leases(d) for _ in range(20)])
         last = 0
-        while not losses.done():
+        while not lease_losses.done():
             registration.update(last := last + 1)
-        losses.result()
+        lease_losses.result()
         registration.update(last + 1)
-        seen = [0]
+        seen_values = [0]
         for change in watch:
-            seen += [event.value for event in change.events if event.value is not None]
-            if seen[-1] > last:
+            seen_values += [event.value for event in change.events if event.value is not None]
+            if seen_values[-1] > last:
                 break
-    assert seen == sorted(seen) and set(seen) == set(range(last + 2))
+    assert seen_values == sorted(seen_values) and set(seen_values) == set(range(last + 2))
 
 
 def test_a_refused_value_is_forgotten(d):
-    """After an update that can't be stored, the previous value is the one that comes back. If that is refused too, the
-    registration tries again."""
+    """After an update has failed, a registration that loses its lease stores its previous value, not the failed one. If
+    that write is refused too, it tries again after the next renewal."""
     refusals = []
 
     def refuse(write):
+        """Fail the first two writes of the key with `DiskFull`."""
         if not isinstance(write.operation, cmd.Expiring) or len(refusals) == 2:
             return False
         refusals.append(write)
@@ -160,7 +166,7 @@ def test_a_refused_value_is_forgotten(d):
 
 
 def test_bad_arguments(d):
-    """Nothing is left of a registration whose arguments are invalid."""
+    """`register` raises an error for an invalid ttl or value, and leaves no key and no lease."""
     with pytest.raises(ValueError, match="ttl"):
         d.register("key", 1, ttl=0)
     with pytest.raises(EncodingError):
@@ -169,12 +175,15 @@ def test_bad_arguments(d):
 
 
 def test_an_outage(tmp_path, caplog):
-    """An update during an outage raises an error, but is stored afterwards. A registration that failed is not."""
+    """Without a majority, `update` and `register` both raise `OutcomeUnknown`. When the majority is back, the updated
+    value is stored, but the key whose `register` call failed is not."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0, options=QUICK, timeout=60) as d:
         with open_member(tmp_path, addresses, 1, options=QUICK):
             assert d.wait_ready(60)
             registration = d.register("key", "before", ttl=TTL)
+
+        # The second member is closed, so there is no majority.
         elapse(d, TTL)
         wait_until(lambda: "'key' has lapsed" in caplog.text, "the lease is lost")
         assert not registration.is_registered
@@ -184,12 +193,14 @@ def test_an_outage(tmp_path, caplog):
             registration.update("during")
         with pytest.raises(OutcomeUnknown, match="was not registered"):
             d.register("other", 1)
-        with open_member(tmp_path, addresses, 1, options=QUICK, timeout=60) as other:
-            wait_until(lambda: dict(other.items()) == {"key": "during"}, "the key is back")
+
+        with open_member(tmp_path, addresses, 1, options=QUICK, timeout=60) as second_member:
+            wait_until(lambda: dict(second_member.items()) == {"key": "during"}, "the key is back")
 
 
 def test_a_connected_process_after_an_outage(tmp_path):
-    """The key of a connected process comes back when its cluster does."""
+    """A connected process loses its lease while its node is down. When the node is back, the process stores its key
+    again, and closing the registration still deletes it."""
     (address,) = free_addresses(1)
     with ReplicatedDict(tmp_path, address=address) as node, ReplicatedDict.connect(address, timeout=60) as d:
         registration = d.register("key", "value", ttl=TTL)
@@ -203,7 +214,8 @@ def test_a_connected_process_after_an_outage(tmp_path):
 
 
 def test_closing_the_dict(tmp_path):
-    """Closing the dict deletes the key."""
+    """Closing the dict deletes a registered key. Afterwards, `update` raises `ClosedError`, and `close` does
+    nothing."""
     with ReplicatedDict(tmp_path) as d:
         registration = d.register("key", 1)
     with pytest.raises(ClosedError):
@@ -216,7 +228,7 @@ def test_closing_the_dict(tmp_path):
 @pytest.mark.skipif(sys.platform == "win32", reason="no fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_leaves_the_key_alone(d):
-    """A child can neither update nor end the registration of its parent."""
+    """A forked child can neither update nor end a registration of its parent."""
     with d.register("key", 1) as registration:
         if (child := os.fork()) == 0:
             status = 1

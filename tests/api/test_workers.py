@@ -29,7 +29,8 @@ from tests.support.wire import SECRET
 
 @pytest.fixture(params=["threads", "tasks"])
 def start(request):
-    """`with start(d, handler, ...)` runs a worker for the queue "jobs/". The handler is a plain function."""
+    """`with start(d, handler, queue_options, ...)` runs a worker for the queue "jobs/". The handler is a plain
+    function."""
 
     @contextmanager
     def in_threads(d, handler, queue=(), **arguments):
@@ -58,21 +59,25 @@ def start(request):
     return in_threads if request.param == "threads" else in_tasks
 
 
-def states(d):
+def job_states(d):
+    """Return the state and the number of attempts of each job that is still in the queue "jobs/"."""
     return [(job.state, job.attempts) for job in d.queue("jobs/").scan()]
 
 
 def put(d, *values):
+    """Add one job for each value to the queue "jobs/", all in one transaction."""
     with d.transaction() as t:
         for value in values:
             d.queue("jobs/").put(value, t)
 
 
-def until_done(d):
+def wait_until_no_jobs(d):
+    """Wait until every job of the queue "jobs/" is done or has failed for good."""
     wait_until(lambda: not len(d.queue("jobs/")), "no job is left to run")
 
 
-def until_waiting(d, count=1):
+def wait_for_idle_slots(d, count=1):
+    """Wait until exactly `count` threads or tasks of workers are waiting for a job."""
     wait_until(lambda: len(copy_of(d).machine.coordination.queues.waiting) == count, "the worker waits")
 
 
@@ -80,25 +85,28 @@ def until_waiting(d, count=1):
 
 
 def test_each_job_runs_as_in_a_with_block(dict_of_module, start, request, caplog):
-    """A job is removed if its handler returns, and retried after the backoff if it raises. Errors are logged."""
+    """A job is removed if its handler returns. If the handler raises, the error is logged, and the job is retried after
+    the backoff until it has used all its attempts."""
     d = dict_of_module.sub(f"{request.node.name}/")
-    seen = []
-    rests = []
+    results = []
+    backoff_calls = []
 
     def handle(job):
-        seen.append(1 / job.value)
+        results.append(1 / job.value)
 
-    put(d, 1, 0, 2)
-    with start(d, handle, {"max_attempts": 3, "backoff": lambda attempts: rests.append(attempts) or 0}):
-        until_done(d)
+    put(d, 1, 0, 2)  # the second job always fails, because it divides by zero
+    with start(d, handle, {"max_attempts": 3, "backoff": lambda attempts: backoff_calls.append(attempts) or 0}):
+        wait_until_no_jobs(d)
         put(d, 4)
-        until_done(d)
-    assert (seen, rests, states(d)) == ([1, 0.5, 0.25], [1, 2], [("failed", 3)])
+        wait_until_no_jobs(d)
+    assert (results, backoff_calls, job_states(d)) == ([1, 0.5, 0.25], [1, 2], [("failed", 3)])
     assert d.queue("jobs/").scan()[0].error.startswith("ZeroDivisionError")
     assert [each.exc_info[0] for each in caplog.records if "at job 2 of" in each.message] == [ZeroDivisionError] * 3
 
 
 def test_a_handler_may_end_its_job_itself(d):
+    """If a handler calls `fail`, `give_back` or `done` itself, the worker leaves that outcome as it is."""
+
     def handle(job):
         if job.value == "fail":
             job.fail("no")
@@ -110,15 +118,16 @@ def test_a_handler_may_end_its_job_itself(d):
     put(d, "store", "fail", "later", "store")
     with d.queue("jobs/").worker(handle):
         wait_until(lambda: d.get("results") == 2, "both results are stored")
-    assert states(d) == [("failed", 1), ("delayed", 1)]
+    assert job_states(d) == [("failed", 1), ("delayed", 1)]
 
 
 def test_jobs_run_side_by_side(d, start):
-    together = threading.Barrier(3, timeout=60)
+    """With `concurrency=3`, three handlers run at the same time: each waits for the other two at a barrier."""
+    barrier = threading.Barrier(3, timeout=60)
     put(d, *range(6))
-    with start(d, lambda job: together.wait(), concurrency=3):
-        until_done(d)
-    assert not together.broken
+    with start(d, lambda job: barrier.wait(), concurrency=3):
+        wait_until_no_jobs(d)
+    assert not barrier.broken
 
 
 @dataclass
@@ -127,35 +136,40 @@ class Mail:
 
 
 def test_a_job_that_does_not_fit_the_type_is_skipped(d, start, caplog):
+    """A job that can't be decoded as the queue's `type` fails and is logged. The handler gets only the other job."""
     seen = []
     put(d, 7, {"to": "ann"})
     with start(d, lambda job: seen.append(job.value), {"type": Mail, "max_attempts": 1}):
-        until_done(d)
-    assert (seen, states(d)) == ([Mail("ann")], [("failed", 1)])
+        wait_until_no_jobs(d)
+    assert (seen, job_states(d)) == ([Mail("ann")], [("failed", 1)])
     assert "can't decode a job" in caplog.text
 
 
 def test_a_job_that_does_not_fit_is_passed_to_a_worker_that_it_fits(d, start):
+    """If a worker can't decode a job as its `type`, a worker with another type gets it, still as its first attempt."""
     seen = []
     with start(d, seen.append, {"type": int, "max_attempts": 1}, concurrency=2):
-        until_waiting(d, 2)
+        wait_for_idle_slots(d, 2)
         with start(d, seen.append, {"type": Mail, "max_attempts": 1}):
-            until_waiting(d, 3)
+            wait_for_idle_slots(d, 3)
             put(d, {"to": "ann"})
-            until_done(d)
+            wait_until_no_jobs(d)
     assert [(job.value, job.attempts) for job in seen] == [(Mail("ann"), 1)]
 
 
 @pytest.mark.parametrize(("limits", "most"), [({}, 1.3), ({"max_attempts": 3}, 1.3), ({"time_limit": 600}, 2.3)])
 def test_finishing_and_taking_share_a_log_entry(d, start, limits, most):
+    """A worker finishes a job and takes the next in one log entry, so it needs at most `most` entries per job. A time
+    limit costs a second entry."""
     put(d, *range(100))
     before = d.status().applied_index
     with start(d, lambda job: None, limits):
-        until_done(d)
+        wait_until_no_jobs(d)
     assert d.status().applied_index - before <= 100 * most
 
 
 def store_result(d, job):
+    """Store the job's value and finish the job, in one transaction."""
     with d.transaction() as t:
         t["result"] = job.value
         job.done(t)
@@ -163,24 +177,28 @@ def store_result(d, job):
 
 @pytest.mark.parametrize("finish", [store_result, lambda d, job: job.done()])
 def test_they_also_share_an_entry_if_the_handler_finishes_its_job(d, finish):
+    """If the handler finishes its job itself, that write and the request for the next job still share a log entry: 100
+    jobs take at most 130 entries."""
     put(d, *range(100))
     before = d.status().applied_index
     with d.queue("jobs/", max_attempts=3).worker(partial(finish, d)):
-        until_done(d)
+        wait_until_no_jobs(d)
     assert d.status().applied_index - before <= 130
 
 
 def test_a_handler_that_runs_on_after_done_does_not_keep_the_next_job(d, start):
+    """A worker requests the next job when its handler calls `done`. If the handler then keeps running, that job is
+    given back to the queue without using an attempt, and runs later."""
     stored = threading.Event()
     go_on = threading.Event()
     put(d, 1, 2)
     with start(d, lambda job: (store_result(d, job), stored.set(), go_on.wait(600)), {"max_attempts": 1}):
         try:
             assert stored.wait(60)
-            wait_until(lambda: states(d) == [("waiting", 0)], "the next job is free")
+            wait_until(lambda: job_states(d) == [("waiting", 0)], "the next job is free")
         finally:
             go_on.set()
-        until_done(d)
+        wait_until_no_jobs(d)
     assert d["result"] == 2
 
 
@@ -203,6 +221,8 @@ class Awaitable:
 
 @pytest.mark.parametrize("handler", [send, partial(send), Sender(), lambda: None, lambda job: (yield)])
 def test_threads_refuse_a_handler_that_they_cannot_run(d, handler):
+    """`work` and `worker` of a blocking queue raise `TypeError` for a handler that is async, is a generator or takes no
+    job."""
     for call in (d.queue("jobs/").work, d.queue("jobs/").worker):
         with pytest.raises(TypeError, match=r"coroutine function|doesn't fit its signature|generator function"):
             call(handler)
@@ -210,15 +230,19 @@ def test_threads_refuse_a_handler_that_they_cannot_run(d, handler):
 
 @pytest.mark.parametrize("handler", [lambda job: send(job), lambda job: Awaitable(), partial(Sender())])
 def test_a_job_whose_handler_returns_an_awaitable_is_not_done(d, handler):
-    """The worker ends, instead of using up the attempts of every job."""
+    """If the first job's handler returns an awaitable in a thread, `work` raises `TypeError`, and no job loses an
+    attempt."""
     put(d, 1, 2)
     with pytest.raises(TypeError, match=r"d\.aio"):
         d.queue("jobs/", max_attempts=1).work(handler)
-    assert states(d) == [("waiting", 0)] * 2
+    assert job_states(d) == [("waiting", 0)] * 2
 
 
 @in_a_loop
 async def test_tasks_refuse_a_handler_that_is_not_awaited_to_its_end(d):
+    """The async `work` raises `TypeError` if a handler forgets to await a coroutine, or returns nothing to await. The
+    job loses no attempt."""
+
     async def forgets_to_await(job):
         return send(job)
 
@@ -226,11 +250,12 @@ async def test_tasks_refuse_a_handler_that_is_not_awaited_to_its_end(d):
     for handler in (forgets_to_await, lambda job: None):
         with pytest.raises(TypeError, match="the handler has returned"):
             await d.aio.queue("jobs/").work(handler)
-        assert states(d) == [("waiting", 0)]
+        assert job_states(d) == [("waiting", 0)]
 
 
 @pytest.mark.parametrize("wrong", [{"concurrency": 0}, {"concurrency": 1.5}, {"grace": -1}, {"grace": None}])
 def test_invalid_arguments(d, wrong):
+    """`worker` raises a `ValueError` that names the invalid argument."""
     with pytest.raises(ValueError, match=next(iter(wrong))):
         d.queue("jobs/").worker(print, **wrong)
 
@@ -239,6 +264,8 @@ def test_invalid_arguments(d, wrong):
 
 
 def test_stop_waits_for_running_jobs_and_takes_no_more(d, start):
+    """A worker that is stopped during the first of two jobs lets that job finish, and leaves the second in the
+    queue."""
     begun = threading.Event()
 
     def handle(job):
@@ -248,20 +275,23 @@ def test_stop_waits_for_running_jobs_and_takes_no_more(d, start):
     with start(d, handle, grace=600) as worker:
         put(d, 1, 2)
         assert begun.wait(60)
-    assert states(d) == [("waiting", 0)] and "stopped" in repr(worker)
+    assert job_states(d) == [("waiting", 0)] and "stopped" in repr(worker)
 
 
 def test_after_the_grace_a_job_is_given_back_without_an_attempt(dict_of_module, start, request):
+    """If a handler still runs when a stopping worker's `grace` is over, `job.lost` is set, and the job returns to the
+    queue without using an attempt."""
     d = dict_of_module.sub(f"{request.node.name}/")
     running = SimpleQueue()
     put(d, 1)
     with start(d, lambda job: (running.put(job), job.lost.wait(60)), {"max_attempts": 1}, grace=0.01, concurrency=2):
         job = running.get(timeout=60)
-    assert job.lost.is_set() and states(d) == [("waiting", 0)]
+    assert job.lost.is_set() and job_states(d) == [("waiting", 0)]
 
 
 def test_a_job_that_is_taken_as_the_stop_comes_is_not_run(d):
-    """The request for the second job is on its way when the worker is stopped."""
+    """If a worker is stopped while its request for the next job is in flight, it doesn't run that job, but gives it
+    back without using an attempt."""
     seen = []
     go_on = threading.Event()
     put(d, 1, 2)
@@ -271,53 +301,63 @@ def test_a_job_that_is_taken_as_the_stop_comes_is_not_run(d):
             go_on.set()
             wait_until(lambda: len(copy_of(d).locks.open) == 2, "the next job is requested")
             worker._begin_stop()
-    assert (seen, states(d)) == ([1], [("waiting", 0)])
+    assert (seen, job_states(d)) == ([1], [("waiting", 0)])
 
 
 def test_a_handler_may_stop_its_worker(d):
+    """If a handler calls `worker.stop()`, its own job is finished, and the next one stays in the queue."""
     with d.queue("jobs/").worker(lambda job: worker.stop()) as worker:
         put(d, 1, 2)
         wait_until(lambda: "stopped" in repr(worker), "the worker has stopped")
-    assert states(d) == [("waiting", 0)]
+    assert job_states(d) == [("waiting", 0)]
 
 
 @in_a_loop
 async def test_cancelling_work_stops_it_and_cancelling_again_cancels_the_handlers(d):
-    running = []
-    cleaned = []
+    """Cancelling `work` once stops it from taking jobs, but lets the running handler continue. Cancelling it again
+    cancels the handler, waits for its cleanup, and gives the job back without using an attempt."""
+    running_jobs = []
+    lost_at_cleanup = []
 
     async def handle(job):
-        running.append(job)
+        running_jobs.append(job)
         try:
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(0)
-            cleaned.append(job.lost.is_set())
+            lost_at_cleanup.append(job.lost.is_set())
 
     put(d, 1)
     work = asyncio.create_task(d.aio.queue("jobs/").work(handle, concurrency=2, grace=600))
-    await until(lambda: running and len(copy_of(d).locks.open) == 2, "one task runs the job, and the other waits")
+    await until(lambda: running_jobs and len(copy_of(d).locks.open) == 2, "one task runs the job, and the other waits")
     work.cancel()
     await until(lambda: len(copy_of(d).locks.open) == 1, "the idle task has stopped")
-    assert not work.done() and states(d) == [("running", 1)]
+    assert not work.done() and job_states(d) == [("running", 1)]
     work.cancel()
     await asyncio.wait([work])
-    assert work.cancelled() and cleaned == [True] and states(d) == [("waiting", 0)]
+    assert work.cancelled() and lost_at_cleanup == [True] and job_states(d) == [("waiting", 0)]
 
 
 def test_the_end_of_an_event_loop_uses_no_attempt(d):
+    """If the event loop ends while a handler runs, the job returns to the queue without using an attempt."""
+
     async def main():
         d.aio.queue("jobs/").worker(lambda job: asyncio.Event().wait())
-        await until(lambda: states(d) == [("running", 1)], "the job runs")
+        await until(lambda: job_states(d) == [("running", 1)], "the job runs")
 
     put(d, 1)
     asyncio.run(main())
-    wait_until(lambda: states(d) == [("waiting", 0)], "the job is given back")
+    wait_until(lambda: job_states(d) == [("waiting", 0)], "the job is given back")
 
 
 @in_a_loop
 async def test_cancellations_within_a_handler_only_concern_its_job(d):
-    """Before Python 3.13, a `TaskGroup` whose task fails leaves the handler's task marked as being cancelled."""
+    """Cancellations inside a handler don't look like a stop of the worker. The first attempt fails after a `TaskGroup`
+    has failed, and the second awaits a cancelled task: both count as failed attempts. The third is really cancelled
+    when the worker stops, and doesn't count.
+
+    Before Python 3.13, a `TaskGroup` whose task fails leaves the handler's task marked as being cancelled.
+    """
     cancelled = asyncio.Event()
 
     async def fail():
@@ -343,7 +383,7 @@ async def test_cancellations_within_a_handler_only_concern_its_job(d):
     put(d, 1)
     async with d.aio.queue("jobs/", backoff=lambda attempts: 0).worker(handle, grace=0):
         await until(lambda: "attempt" in d, "the third attempt runs")
-    assert cancelled.is_set() and states(d) == [("waiting", 2)]
+    assert cancelled.is_set() and job_states(d) == [("waiting", 2)]
 
 
 @in_a_loop
@@ -361,12 +401,13 @@ async def test_each_job_has_a_task_of_its_own(d):
     put(d, "ann", "bob")
     async with d.aio.queue("jobs/", max_attempts=1).worker(handle) as worker:
         await until(lambda: not len(d.queue("jobs/")) or "stopped" in repr(worker), "both jobs have ended")
-    assert (seen, states(d)) == ([None, None], [("failed", 1)] * 2)
+    assert (seen, job_states(d)) == ([None, None], [("failed", 1)] * 2)
 
 
 @in_a_loop
 async def test_a_handler_may_cancel_its_task_after_done(d):
-    """Nothing is awaited afterwards, so the cancellation only takes effect when the task ends."""
+    """If a handler cancels its own task after `job.done()`, the job stays done, and the worker runs the next one. The
+    handler awaits nothing more, so the cancellation only takes effect when its task ends."""
 
     async def handle(job):
         await job.done()
@@ -375,7 +416,7 @@ async def test_a_handler_may_cancel_its_task_after_done(d):
     put(d, 1, 2)
     async with d.aio.queue("jobs/").worker(handle) as worker:
         await until(lambda: not len(d.queue("jobs/")) or "stopped" in repr(worker), "both jobs have ended")
-    assert states(d) == []
+    assert job_states(d) == []
 
 
 # -- bad jobs ----------------------------------------------------------------------------------------------------------
@@ -383,7 +424,8 @@ async def test_a_handler_may_cancel_its_task_after_done(d):
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, BaseException])
 def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
-    """The first job raises it while it is decoded, and the second one in its handler."""
+    """Even a `BaseException` only fails its job, and the worker goes on. The first job raises it while it is decoded,
+    and the second in its handler. For `SystemExit`, the log has a hint about click's `standalone_mode`."""
 
     @dataclass
     class Step:
@@ -399,13 +441,14 @@ def test_no_error_of_a_job_ends_the_worker(d, start, error, caplog):
 
     put(d, *({"number": number} for number in (1, 2, 3)))
     with start(d, handle, {"max_attempts": 1, "type": Step}) as worker:
-        until_done(d)
+        wait_until_no_jobs(d)
     assert [job.error for job in d.queue("jobs/").scan()] == [f"{error.__name__}: 0"] * 2 and worker.error is None
     assert ("standalone_mode" in caplog.text) == (error is SystemExit)
 
 
 def test_an_exit_in_a_task_of_the_handler_only_fails_that_job(d):
-    """That lasts until the loop's last worker has stopped. The program's other tasks may still end it."""
+    """`sys.exit()` in a task that a handler has started only fails that job, as long as any worker of the event loop
+    runs. `sys.exit()` in one of the program's own tasks still ends the program."""
 
     async def handle(job):
         asyncio.create_task(asyncio.sleep(0)).cancel()  # this must not warn that it was never awaited
@@ -413,12 +456,12 @@ def test_an_exit_in_a_task_of_the_handler_only_fails_that_job(d):
 
     async def main():
         jobs = d.aio.queue("jobs/", max_attempts=1)
-        first = jobs.worker(handle)
+        first_worker = jobs.worker(handle)
         async with jobs.worker(handle):
-            await first.stop()
+            await first_worker.stop()
             await jobs.put(1)
             await until(lambda: not len(jobs), "the job has failed")
-        assert asyncio.get_running_loop().get_task_factory() is None
+        assert asyncio.get_running_loop().get_task_factory() is None  # the last worker has removed its task factory
         async with jobs.worker(handle):
             await jobs.put(2, delay=600)
             await asyncio.gather(asyncio.to_thread(sys.exit, "program"))
@@ -429,10 +472,11 @@ def test_an_exit_in_a_task_of_the_handler_only_fails_that_job(d):
 
 
 def test_an_awaitable_for_one_kind_of_job_only_fails_that_job(d):
+    """If a handler has finished an earlier job, and then returns an awaitable for one job, only that job fails."""
     put(d, 1, 2, 3)
     with d.queue("jobs/", max_attempts=1).worker(lambda job: job.value == 2 and send(job)):
-        until_done(d)
-    assert states(d) == [("failed", 1)]
+        wait_until_no_jobs(d)
+    assert job_states(d) == [("failed", 1)]
 
 
 def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
@@ -440,14 +484,15 @@ def test_context_variables_do_not_reach_the_next_job_of_a_thread(d):
     seen = []
     put(d, "ann", "bob")
     with d.queue("jobs/").worker(lambda job: (seen.append(user.get()), user.set(job.value))):
-        until_done(d)
+        wait_until_no_jobs(d)
     assert seen == [None, None]
 
 
 @pytest.mark.parametrize("when", ["running", "done", "stopping", "cut off"])
 @in_a_loop
 async def test_the_time_limit_cancels_a_task(when):
-    """The worker needs no word from the cluster for that."""
+    """An async handler is cancelled at the queue's `time_limit`, even if its job is already done, its worker is
+    stopping, or the node doesn't answer. Unless the job was done, it fails with an error that names the limit."""
     begun = asyncio.Event()
     cancelled = asyncio.Event()
 
@@ -472,12 +517,13 @@ async def test_the_time_limit_cancels_a_task(when):
             await asyncio.wait_for(cancelled.wait(), 60)
             if when == "cut off":
                 cluster.resume(0)
-        until_done(d)
+        wait_until_no_jobs(d)
         assert ["time_limit" in job.error for job in d.queue("jobs/").scan()] == [True] * (when != "done")
 
 
 def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypatch):
-    """The log shows where each thread is."""
+    """If a handler runs past its time limit, the log shows where its thread is stuck. While all threads are stuck,
+    `worker.error` is a `TimeoutError`. Once they continue, the worker takes jobs again, and the error is gone."""
     monkeypatch.setattr("replidict.api.workers.STUCK_AFTER", 0.01)
     begun = threading.Semaphore(0)
     server = threading.Event()
@@ -503,7 +549,7 @@ def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypat
             assert isinstance(worker.error, TimeoutError)
             server.set()
             put(d, 3)
-            until_done(d)
+            wait_until_no_jobs(d)
     assert worker.error is None
 
 
@@ -513,31 +559,34 @@ def test_a_worker_is_unhealthy_while_all_its_threads_are_stuck(caplog, monkeypat
 POSIX = pytest.mark.skipif(sys.platform == "win32", reason="a signal would kill the process")
 
 
-def handlers():
+def signal_handlers():
     return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
 
 
 @POSIX
 def test_ctrl_c_stops_work_and_a_second_one_ends_the_grace(d, monkeypatch):
-    monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", 0)
+    """The first SIGINT stops `work` from taking jobs. The second makes it give the running job back and return, without
+    waiting for `grace`. Afterwards, the previous signal handlers are restored."""
+    monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", 0)  # no signal counts as a duplicate
 
     def handle(job):
         os.kill(os.getpid(), signal.SIGINT)
-        until_waiting(d, 0)
+        wait_for_idle_slots(d, 0)
         os.kill(os.getpid(), signal.SIGINT)
         job.lost.wait(60)
 
-    before = handlers()
+    before = signal_handlers()
     jobs = d.queue("jobs/")
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(lambda: (until_waiting(d, 2), put(d, 1)))
+        pool.submit(lambda: (wait_for_idle_slots(d, 2), put(d, 1)))
         jobs.work(handle, concurrency=2, grace=600)
-    assert handlers() == before and states(d) == [("waiting", 0)]
+    assert signal_handlers() == before and job_states(d) == [("waiting", 0)]
 
 
 @in_a_loop
 async def test_copies_of_a_signal_do_not_end_the_grace(d, monkeypatch):
-    """A launcher forwards the signal, and the program's own handler cancels `work`."""
+    """A duplicate of a signal, as a launcher forwards it, and a cancellation of `work` right after it, count as one
+    request to stop. So the running job still finishes."""
     monkeypatch.setattr("replidict.runtime.stop_signals.SAME_REQUEST", 600)
 
     async def handle(job):
@@ -550,11 +599,14 @@ async def test_copies_of_a_signal_do_not_end_the_grace(d, monkeypatch):
     put(d, 1)
     work = asyncio.create_task(d.aio.queue("jobs/").work(handle, grace=600))
     await asyncio.wait([work])
-    assert states(d) == []
+    assert job_states(d) == []
 
 
 @pytest.mark.parametrize("on_signal", [lambda *_: sys.exit(), signal.default_int_handler])
 def test_a_signal_handler_may_still_end_the_program_during_a_job(d, on_signal):
+    """If the program's signal handler raises `SystemExit` or `KeyboardInterrupt` inside a job's handler, the exception
+    ends the program instead of failing the job. The job is given back without using an attempt."""
+
     async def handle(job):
         signal.signal(signal.SIGTERM, on_signal)
         signal.raise_signal(signal.SIGTERM)
@@ -567,18 +619,19 @@ def test_a_signal_handler_may_still_end_the_program_during_a_job(d, on_signal):
     with ExitStack() as stack, pytest.raises((SystemExit, KeyboardInterrupt)):
         stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
         asyncio.run(main())
-    wait_until(lambda: states(d) == [("waiting", 0)], "the job is given back")
+    wait_until(lambda: job_states(d) == [("waiting", 0)], "the job is given back")
 
 
 @POSIX
 @pytest.mark.parametrize("in_tasks", [False, True])
 def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
-    """systemd and Ctrl-C also signal the programs that a handler has started."""
+    """If a handler raises after `work` has received SIGTERM, the error is logged, but the job loses no attempt. The
+    signal may be the cause, because systemd and Ctrl-C also signal the programs that a handler has started."""
 
     def handle(job):
-        until_waiting(d)
+        wait_for_idle_slots(d)
         os.kill(os.getpid(), signal.SIGTERM)
-        until_waiting(d, 0)
+        wait_for_idle_slots(d, 0)
         raise subprocess.CalledProcessError(-signal.SIGTERM, "ffmpeg")
 
     put(d, 1)
@@ -586,11 +639,13 @@ def test_an_error_after_the_signal_uses_no_attempt(d, in_tasks, caplog):
         asyncio.run(d.aio.queue("jobs/", max_attempts=1).work(partial(asyncio.to_thread, handle), concurrency=2))
     else:
         d.queue("jobs/", max_attempts=1).work(handle, concurrency=2)
-    assert states(d) == [("waiting", 0)] and "ffmpeg" in caplog.text
+    assert job_states(d) == [("waiting", 0)] and "ffmpeg" in caplog.text
 
 
 @POSIX
 def test_a_child_may_die_of_the_signal_before_work_has_handled_it(d, monkeypatch):
+    """If a handler fails because SIGTERM has killed its child process, and the signal reaches `work` only a little
+    later, the job still loses no attempt."""
     monkeypatch.setattr("replidict.api.workers.SIGNAL_LAG", 60)
 
     def handle(job):
@@ -599,11 +654,13 @@ def test_a_child_may_die_of_the_signal_before_work_has_handled_it(d, monkeypatch
 
     put(d, 1)
     d.queue("jobs/", max_attempts=1).work(handle)
-    assert states(d) == [("waiting", 0)]
+    assert job_states(d) == [("waiting", 0)]
 
 
 @POSIX
 def test_ctrl_c_during_stop_gives_the_jobs_back_first(d):
+    """If Ctrl-C interrupts `stop` while it waits for a handler, the job is given back before `KeyboardInterrupt` is
+    raised."""
     begun = threading.Event()
 
     def handle(job):
@@ -615,34 +672,37 @@ def test_ctrl_c_during_stop_gives_the_jobs_back_first(d):
     with pytest.raises(KeyboardInterrupt), d.queue("jobs/").worker(handle, grace=600) as worker:
         put(d, 1)
         assert begun.wait(60)
-    assert states(d) == [("waiting", 0)]
+    assert job_states(d) == [("waiting", 0)]
 
 
 @in_a_loop
 async def test_one_signal_stops_all_calls_of_work(d):
-    """This includes a call in another thread. The earlier handlers are back afterwards."""
-    before = handlers()
+    """One SIGINT stops all running calls of `work`, including one in another thread. Afterwards, the previous signal
+    handlers are restored."""
+    before = signal_handlers()
     calls = asyncio.gather(
         d.aio.queue("a/").work(send), d.aio.queue("b/").work(send), asyncio.to_thread(d.queue("c/").work, print)
     )
-    await asyncio.to_thread(until_waiting, d, 3)
+    await asyncio.to_thread(wait_for_idle_slots, d, 3)
     signal.raise_signal(signal.SIGINT)
     await calls
-    assert handlers() == before
+    assert signal_handlers() == before
 
 
 @in_a_loop
 async def test_a_signal_that_another_thread_receives_wakes_an_idle_event_loop(d):
-    over = threading.Event()
+    """An idle async `work` returns on SIGINT even if the signal is delivered to another thread than the event
+    loop's."""
+    work_returned = threading.Event()
 
     def interrupt():
-        until_waiting(d)
+        wait_for_idle_slots(d)
         signal.raise_signal(signal.SIGINT)
-        return over.wait(60)
+        return work_returned.wait(60)
 
     interrupted = asyncio.create_task(asyncio.to_thread(interrupt))
     await d.aio.queue("jobs/").work(send)
-    over.set()
+    work_returned.set()
     assert await interrupted
 
 
@@ -670,7 +730,8 @@ d.queue("jobs/", max_attempts=1).work(handle, grace=0.05)
 
 @POSIX
 def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
-    """The process exits although its handler is still asleep. A child that the handler forks still dies of SIGTERM."""
+    """On SIGTERM, a process whose handler is still asleep exits with status 0, and the job loses no attempt. A child
+    that the handler has forked doesn't inherit that handling, and dies of SIGTERM."""
     with subprocess.Popen([sys.executable, "-c", PROGRAM, tmp_path], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout.readline() == f"{-signal.SIGTERM}\n"
@@ -679,35 +740,38 @@ def test_sigterm_in_mid_job_uses_no_attempt(tmp_path):
         finally:
             process.kill()
     with ReplicatedDict(tmp_path) as d:
-        assert states(d) == [("waiting", 0)]
+        assert job_states(d) == [("waiting", 0)]
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 
 def test_a_worker_outlasts_a_minute_without_a_majority_and_a_failover(start):
+    """A worker whose node is cut off for a minute runs the job that was added meanwhile. It also keeps working after
+    the old leader is killed. Each job needs only one attempt."""
     seen = []
     with Cluster(timeout=60) as cluster:
-        mine, other, third = ((cluster.leader() + step) % 3 for step in (1, 0, 2))
-        d = cluster[mine]
+        worker_node, old_leader, third_node = ((cluster.leader() + step) % 3 for step in (1, 0, 2))
+        d = cluster[worker_node]
         with start(d, lambda job: seen.append((job.value, job.attempts)), {"max_attempts": 1}, concurrency=2) as worker:
-            until_waiting(d, 2)
-            cluster.partition([mine], [other, third])
-            put(cluster[other], "meanwhile")
+            wait_for_idle_slots(d, 2)
+            cluster.partition([worker_node], [old_leader, third_node])
+            put(cluster[old_leader], "meanwhile")
             for _ in range(6):
                 cluster.clock.advance(10)
                 wait_until(lambda: len(copy_of(d).locks.open) == 2, "the worker asks again")
             cluster.heal()
-            wait_until(lambda: seen or states(d) == [("failed", 1)], "the job is taken")
-            until_done(d)
-            cluster.kill(other)
-            put(cluster[third], "afterwards")
-            until_done(cluster[third])
+            wait_until(lambda: seen or job_states(d) == [("failed", 1)], "the job is taken")
+            wait_until_no_jobs(d)
+            cluster.kill(old_leader)
+            put(cluster[third_node], "afterwards")
+            wait_until_no_jobs(cluster[third_node])
         assert (seen, worker.error) == ([("meanwhile", 1), ("afterwards", 1)], None)
 
 
 def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
-    """The outage is longer than the dict's timeout, but shorter than the queue's ttl."""
+    """If a handler returns during an outage, its job is finished after the outage, and doesn't run again. The outage is
+    longer than the dict's timeout, but shorter than the queue's ttl."""
     seen = []
     with Cluster(timeout=60) as cluster:
         d = cluster[cluster.leader()]
@@ -724,43 +788,47 @@ def test_a_job_that_ends_during_an_outage_is_finished_afterwards(start):
             wait_until(lambda: seen and (seen[0]._request.sent or not seen[0]._has_job), "the job is being finished")
             core_of(d).timeout = 60
             cluster.heal()
-            until_done(d)
+            wait_until_no_jobs(d)
     assert len(seen) == 1
 
 
 def test_a_job_that_was_requested_during_an_outage_keeps_its_attempts(d, start, monkeypatch):
-    """The lease is granted a minute after it was requested, so it is already overdue when the job arrives."""
+    """If a worker's lease is granted a minute after it was requested, it is already overdue when the job arrives. The
+    worker takes the job again, and the handler runs once, as the first attempt."""
     leases = copy_of(d).leases
-    late = iter([60])
-    seen = []
+    delays = iter([60])
+    attempts = []
+    # Make the first lease look as if it had been requested 60 seconds before it was granted.
     acknowledged = leases.acknowledged
-    monkeypatch.setattr(leases, "acknowledged", lambda lease, sent: acknowledged(lease, sent - next(late, 0)))
+    monkeypatch.setattr(leases, "acknowledged", lambda lease, sent: acknowledged(lease, sent - next(delays, 0)))
     put(d, 1)
     with ExitStack() as stack:
         with standing_still(d):
-            stack.enter_context(start(d, lambda job: seen.append(job.attempts), {"max_attempts": 1}))
+            stack.enter_context(start(d, lambda job: attempts.append(job.attempts), {"max_attempts": 1}))
             wait_until(lambda: len(copy_of(d).proposals._queue) >= 2, "the lease and the job are requested")
-        until_done(d)
-    assert (seen, states(d)) == ([1], [])
+        wait_until_no_jobs(d)
+    assert (attempts, job_states(d)) == ([1], [])
 
 
 def test_a_worker_outlasts_a_lost_lease(start, caplog):
+    """If the lease expires while a handler runs, the worker logs `LeaseLost`, and runs the job again."""
     attempts = []
     with Cluster(1, timeout=600) as cluster:
 
         def handle(job):
             attempts.append(job.attempts)
             if job.attempts == 1:
-                cluster.clock.advance(11)
+                cluster.clock.advance(11)  # past the default ttl of 10 seconds
 
         put(cluster[0], 1)
         with start(cluster[0], handle):
-            until_done(cluster[0])
+            wait_until_no_jobs(cluster[0])
     assert attempts == [1, 2] and "LeaseLost" in caplog.text
 
 
 def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
-    """The write that creates the queue fails. The log has one line for that, and for the start, recovery and stop."""
+    """While the write that creates the queue fails, a worker keeps retrying, and it runs jobs once writes succeed. It
+    logs its start, the failure, the recovery and its stop only once each."""
     caplog.set_level("INFO", "replidict.api.workers")
     proposals = copy_of(d).proposals
     refused = []
@@ -773,32 +841,36 @@ def test_a_worker_tries_again_if_it_gets_no_job(d, start, caplog):
     with start(d, lambda job: None, concurrency=4):
         wait_until(lambda: len(refused) >= 8, "the slots have tried again")
         proposals.intercept = None
-        until_waiting(d, 4)
+        wait_for_idle_slots(d, 4)
         put(d, 1)
-        until_done(d)
+        wait_until_no_jobs(d)
     assert [caplog.text.count(text) for text in ("has started", "tries again", "jobs again", "has stopped")] == [1] * 4
 
 
 def test_a_worker_drains_a_full_dict(tmp_path, start):
+    """A worker can take and finish all jobs of a dict that is full, even if a handler's own write is refused."""
     with ReplicatedDict(tmp_path, options=Options(durability="process", max_dict_bytes=2**20), timeout=60) as d:
         with pytest.raises(NotCommitted, match="full"):
             while True:
                 put(d, bytes(100_000))
+        # Only the first attempt at the first job writes a value, which doesn't fit.
         with start(d, lambda job: job.number == job.attempts == 1 and d.set("more", bytes(500_000))):
-            until_done(d)
+            wait_until_no_jobs(d)
 
 
 def test_work_raises_when_the_dict_is_closed(open_dict, caplog):
+    """If the dict is closed, `work` raises `ClosedError`, and logs that once."""
     with ThreadPoolExecutor(1) as pool:
         with open_dict() as d:
             put(d, 1)
             work = pool.submit(d.queue("jobs/").work, lambda job: None, concurrency=2)
-            until_done(d)
+            wait_until_no_jobs(d)
         assert isinstance(work.exception(60), ClosedError)
     assert caplog.text.count("the worker of 'jobs/' has ended: ClosedError") == 1
 
 
 def test_a_worker_for_a_stream_ends(d, start):
+    """If the prefix belongs to a stream instead of a queue, the worker stops, and `worker.error` says why."""
     d.stream("jobs/").append(1)
     with start(d, print) as worker:
         wait_until(lambda: "stopped" in repr(worker), "the worker has ended")
@@ -807,13 +879,15 @@ def test_a_worker_for_a_stream_ends(d, start):
 
 @pytest.mark.parametrize("copy", [True, False])
 def test_a_worker_runs_until_its_token_is_revoked(tmp_path, start, copy):
+    """A worker of a connected process runs jobs with an access token. When the token is revoked, it stops with
+    `AccessDenied`."""
     [address] = free_addresses(1)
     with ReplicatedDict(tmp_path, address=address, secret=SECRET, options=QUICK, timeout=60) as node:
         token = node.create_token("worker", write="jobs/")
         with ReplicatedDict.connect(address, token=token, copy=copy, timeout=60) as d:
             with start(d, lambda job: None) as worker:
                 put(node, 1, 2)
-                until_done(node)
+                wait_until_no_jobs(node)
                 node.revoke_token("worker")
                 wait_until(lambda: "stopped" in repr(worker), "the worker has ended")
             assert isinstance(worker.error, AccessDenied)
