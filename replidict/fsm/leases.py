@@ -80,7 +80,7 @@ class LoadedDeadlines:
     ) -> Iterator[tuple[str, bytes]]:
         """Make a record of each row that holds a key's deadline, and yield all other rows. `items` is the dict to which
         the rows belong. To save memory, an equal record in `known` is reused."""
-        key_by_position: dict[int, Hashable] = {}  # by position; built only if there is any deadline
+        key_by_position: dict[int, Hashable] = {}  # built only if there is any deadline
         for name, data in rows:
             if not name.startswith(DEADLINE_ROW):
                 yield name, data

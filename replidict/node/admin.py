@@ -135,7 +135,7 @@ class ClusterAdmin:
         self._check_running()
         while True:
             answer = self._ask_leader(change, next_request, deadline, maybe_made, answer)
-            verdict, why = answer or ("lost", why)  # no answer counts as a lost request
+            verdict, why = answer or ("lost", why)  # without an answer, the request counts as lost
             maybe_made = maybe_made or verdict in ("lost", "done")
             if is_made(verdict, maybe_made):
                 return

@@ -352,7 +352,7 @@ class LocalHistory(LogKeeper):
         return ordinary
 
     def _drop(self, segments: Iterable[tuple[SegmentFile, int]], bytes_to_free: float = inf) -> int:
-        """Delete these segments in order, until `bytes_to_free` bytes are freed. Returns how many bytes were freed."""
+        """Delete these segments in order, until that has freed `bytes_to_free`. Returns how many bytes were freed."""
         freed = 0
         for file, size in segments:
             if freed >= bytes_to_free:

@@ -119,7 +119,7 @@ def is_clearly_slower(delay: float, other: float) -> bool:
 
 
 def _candidates(own_fitness: Fitness, others: Mapping[str, Fitness]) -> Mapping[str, Fitness]:
-    """Return the voters that may take over from a leader with the fitness `own_fitness`.
+    """Return the voters that may take over from a leader with `own_fitness`.
 
     A tie-breaker (priority 0) should not lead. So it is a candidate only if the leader and all others are tie-breakers.
     """

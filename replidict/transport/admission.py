@@ -154,7 +154,7 @@ class Clients:
         """Add an authenticated client. If there is no room, disconnect an idle client, or else refuse this one."""
         token_id = connection.session.token_id
         while not self._places.take(token_id, CLIENTS_MAX):
-            # If the token has used up its own share instead, only one of its own clients can make room.
+            # If the node is not full, the token has used up its share, and only its own clients can make room.
             is_full = self._places.is_within_share(token_id, CLIENTS_MAX)
             idle = [each for each in self._clients.values() if each.idle and (is_full or each.token_id == token_id)]
             if not idle:

@@ -72,7 +72,7 @@ class Evictor:
             self._switch_table(table, keys.quotas, moved_keys)
 
     def _switch_table(self, table: QuotaTable, old_table: QuotaTable | None, moved_keys: Collection[Hashable]) -> None:
-        """Switch to a table. Only the `moved_keys` keys may have had other accounts in the `old_table` one."""
+        """Switch to a table. Only `moved_keys` may have had other accounts in `old_table`."""
         keys = self._keys
         if not table.accounts:
             keys.quotas = None

@@ -224,7 +224,7 @@ class QuotaTable:
     def take_over(
         self, old_table: QuotaTable | None, keys: Collection[Hashable], items: Mapping[Hashable, Item]
     ) -> None:
-        """Move each of these keys from its account in the `old_table` table, if any, to its account in this one."""
+        """Move each of these keys from its account in `old_table`, if any, to its account in this table."""
         for new_account, account_keys in self.split(keys).items():
             by_old_account = old_table.split(account_keys).items() if old_table else [(None, account_keys)]
             for old_account, moved_keys in by_old_account:

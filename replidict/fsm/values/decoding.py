@@ -68,14 +68,7 @@ _MAP = -1002
 _WHOLE = -1003
 _TRUNCATED: Final = "the data is truncated"
 
-_LENGTH_WIDTHS: Final = {
-    0xC4: 1,
-    0xC5: 2,
-    0xC6: 4,
-    0xD9: 1,
-    0xDA: 2,
-    0xDB: 4,
-}  # bin and str: the size of the length field
+_LENGTH_WIDTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # of bin and str, in bytes
 _FIXED_SIZES: Final = {
     0xC0: 1, 0xC2: 1, 0xC3: 1, 0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9,
 }  # fmt: skip

@@ -96,7 +96,7 @@ def changes_for(
     """Yield the changes that a client is watching, until `is_listening` returns False (the client has stopped
     listening).
 
-    `reencode` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
+    `reencode` converts a value for clients. If only unwatched keys have changed, the client gets just the current
     revision, so that it can resume from that revision on another node. `only` limits the keys to those for which it
     returns True. The `warning` goes into the first answer.
     """
