@@ -147,7 +147,7 @@ class Elections:
                 f"{state.store.file.name}: {state.address_of(peer.address)} leads term {term}, and so does this "
                 "node. A member must have lost the record of its vote; this node stops"
             )
-        if state.term != term or state.leader != peer.address or state.role is not Role.FOLLOWER:
+        if state.term != term or state.leader != peer.address:
             self.step_down(term, peer.address)
         self.on_leader_message()
 

@@ -119,3 +119,22 @@ def test_who_is_heard_again_leads_as_before() -> None:
         a.elections.follow(a.peer("b"), 6)
         assert (a.state.leader, a.elections.leader_is_alive()) == ("b:1", True)
         assert a.elections.next_deadline() >= a.now + TIMEOUT
+
+
+def test_the_hurry_ends_when_there_is_a_leader_again() -> None:
+    """Once a new leader is heard from, timers have their usual length again, including one that long work restarts."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", "closed b", "refused b", "led by c")
+        a.elections.on_busy()
+        assert a.elections.next_deadline() >= a.now + TIMEOUT
+
+
+def test_a_crash_is_acted_on_once() -> None:
+    """The address of a crashed leader keeps refusing connections. That doesn't interrupt the election of its
+    successor."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", "closed b", "refused b")
+        a.now += OPTIONS.heartbeat
+        a.elections.tick()
+        see(a, "refused b")
+        assert a.receive(a.elections.on_vote_reply, "c", VoteReply(6, True, True, 7)) == [RequestVote(7, 2, 1)]

@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 
 from replidict.errors import ReplidictError
+from replidict.fsm import commands as cmd
+from replidict.fsm.autopilot_state import AutopilotState
 from replidict.messages.client_messages import SupersedeRequest
-from replidict.messages.peer_messages import RequestVote, TimeoutNow, VoteReply
-from replidict.raft.elections import Superseded
+from replidict.messages.peer_messages import AppendReply, ConfirmLeader, Entry, RequestVote, TimeoutNow, VoteReply
+from replidict.raft.elections import Elections, KeepAlive, Superseded
 from replidict.raft.state import Role
-from tests.support.raft_parts import FIGURE_7, TIMEOUT, Parts, a_node, address
+from tests.support.raft_parts import FIGURE_7, OPTIONS, TIMEOUT, Parts, a_leader, a_node, address
 
 
 @pytest.mark.parametrize(
@@ -189,6 +191,148 @@ def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: boo
         assert not a.elections.abstains
 
 
+def append_configuration(a: Parts, configuration: cmd.Configuration) -> None:
+    """Append a configuration to the log, without committing it."""
+    entry = Entry(a.state.log.last_index + 1, a.state.term, cmd.encode(configuration))
+    a.log.extend([entry])
+
+
+@pytest.mark.parametrize(("is_committed", "stands"), [(False, True), (True, False)])
+def test_a_demoted_voter_stands_only_until_the_change_is_committed(is_committed: bool, stands: bool) -> None:
+    """A learner never stands for election. But while the entry that demotes a voter is not committed, the others may
+    need that node's log, so it still does (4.2.2)."""
+    with a_node("11") as a:
+        append_configuration(a, cmd.Configuration(["b:1", "c:1"], ["a:1"]))
+        a.state.commit_index = 3 if is_committed else 2
+        a.elections.tick()
+        assert a.sent_to("b") == ([RequestVote(1, 3, 1, pre=True)] if stands else [])
+
+
+def test_a_learner_does_not_take_over() -> None:
+    """A node that has lost its vote ignores the leader's request to start an election, which would depose that
+    leader."""
+    with a_node("11") as a:
+        a.elections.follow(a.peer("b"), 1)
+        append_configuration(a, cmd.Configuration(["b:1", "c:1"], ["a:1"]))
+        assert a.receive(a.elections.on_timeout_now, "b", TimeoutNow(1)) == []
+        assert (a.state.role, a.state.term) == (Role.FOLLOWER, 1)
+
+
+def test_a_vote_is_not_repeated_where_names_change_hands() -> None:
+    """In a cluster that uses `discover`, a candidate's name may pass to another node within a term. So a voter refuses
+    a second request under that name, or the term could get two leaders."""
+    with a_node("11") as a:
+        append_configuration(a, cmd.AutopilotConfiguration(["a:1", "b:1", "c:1"], [], autopilot=AutopilotState(3)))
+        for granted in (True, False):
+            assert a.receive(a.elections.on_request_vote, "b", RequestVote(2, 3, 1)) == [
+                VoteReply(2, granted, False, 2)
+            ]
+
+
+@pytest.mark.parametrize(("pre", "stands"), [(False, False), (True, True)])
+def test_only_a_real_vote_postpones_the_own_election(pre: bool, stands: bool) -> None:
+    """A node that has voted gives the candidate an election timeout to win. A pre-vote has no such effect, or a node
+    that keeps asking in vain would keep all others from standing."""
+    with a_node("11") as a:
+        a.receive(a.elections.on_request_vote, "b", RequestVote(1, 2, 1, pre))
+        a.now += 0.9 * TIMEOUT
+        a.elections.tick()
+        assert bool(a.sent_to("c")) == stands
+
+
+def test_a_silent_leader_is_forgotten() -> None:
+    """After its election timeout, a follower no longer names the silent leader, even if no other one is elected."""
+    with a_node("11") as a:
+        a.elections.follow(a.peer("b"), 1)
+        a.now += 2 * TIMEOUT
+        a.elections.tick()
+        assert a.state.leader is None
+
+
+def test_a_leader_sleeps_between_its_checks() -> None:
+    """A leader's next check of its majority is always ahead, and within an election timeout, however long it has
+    led."""
+    with a_leader() as a:
+        a.now += 10 * TIMEOUT
+        assert a.now < a.elections.next_deadline() < a.now + TIMEOUT
+
+
+@pytest.mark.parametrize(
+    ("level", "kind"), [(cmd.BEGIN_TERM_LEVEL - 1, cmd.NoOp), (cmd.BEGIN_TERM_LEVEL, cmd.BeginTerm)]
+)
+def test_a_term_begins_with_one_entry_that_all_members_can_read(level: int, kind: type) -> None:
+    """A new leader's first entry gives the term an id, if the feature level allows that. A vote that arrives after the
+    election is won doesn't begin the term again."""
+    with a_node("11") as a:
+        elections = Elections(a.state, a.outbox, a.log, a.replication.reset, lambda: level)
+        elections._become_candidate(transfer=False)
+        for name in "bc":
+            a.receive(elections.on_vote_reply, name, VoteReply(2, True, False, 2))
+        (entry,) = a.state.log.entries_from(3, 1 << 20)
+        assert type(cmd.decode_at(entry.index, entry.command)) is kind
+
+
+# -- long work --------------------------------------------------------------------------------------------------------
+
+
+def work(a: Parts, seconds: float) -> None:
+    """Keep the node busy with a single step for this long, during which it reads no messages."""
+    keep_alive = KeepAlive(a.state, a.outbox, a.elections)
+    end = a.now + seconds
+    while a.now < end:
+        keep_alive()
+        a.now += OPTIONS.heartbeat / 10
+
+
+@pytest.mark.parametrize(("timeouts", "leads"), [(0.4, False), (0.6, True), (3.0, True)])
+def test_a_busy_leader_excuses_the_silence_of_its_followers(timeouts: float, leads: bool) -> None:
+    """A leader that could read no messages for half an election timeout doesn't step down for lack of answers. Shorter
+    work is no such excuse, and the excuse lasts for only one election timeout."""
+    with a_leader() as a:
+        a.now += 0.9 * TIMEOUT
+        work(a, timeouts * TIMEOUT)
+        a.elections.tick()
+        assert a.state.is_leader == leads
+        a.now += TIMEOUT
+        a.elections.tick()
+        assert not a.state.is_leader
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_a_busy_follower_excuses_the_silence_of_its_leader(has_leader: bool) -> None:
+    """After long work, a follower gives its leader another election timeout. A node without a leader stands at once."""
+    with a_node("11") as a:
+        if has_leader:
+            a.elections.follow(a.peer("b"), 1)
+        work(a, 3 * TIMEOUT)
+        a.elections.tick()
+        assert a.sent_to("c") == ([] if has_leader else [RequestVote(1, 2, 1, pre=True)])
+
+
+def test_a_busy_leader_keeps_announcing_itself() -> None:
+    """During long work, the leader sends each follower one or two messages per heartbeat interval."""
+    with a_leader() as a:
+        work(a, 10 * OPTIONS.heartbeat)
+        announcements = a.sent_to("b")
+        assert set(announcements) == {ConfirmLeader(2, round=0)}
+        assert 10 <= len(announcements) <= 21
+
+
+@pytest.mark.parametrize(("room", "disk_full"), [(None, False), (1, False), (0, True)])
+def test_a_busy_follower_reports_to_its_leader(room: int | None, disk_full: bool) -> None:
+    """During long work, a follower tells its leader that it is alive and whether its disk is full, and acknowledges no
+    entry. It stays silent while its term is not on disk."""
+    with a_node("11") as a:
+        a.elections.follow(a.peer("b"), 2)
+        work(a, OPTIONS.heartbeat)
+        assert a.network.sent == []
+        a.outbox.commit_and_send()
+        a.state.store.file.space.room = room
+        began = a.now
+        work(a, OPTIONS.heartbeat / 4)
+        assert a.network.sent == [("b", AppendReply(2, True, 0, stamp=began, disk_full=disk_full))]
+
+
 # -- a cluster that was recovered elsewhere ---------------------------------------------------------------------------
 
 
@@ -279,6 +423,27 @@ def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) 
         a.state.store.member.set_first_seen({"b:1": "id of b"})
         assert ("knows no such member" in run_timeline(a, tmp_path, "t", **other)) != believed
         assert a.elections.abstains == believed
+
+
+def test_a_founder_is_recognized_by_its_id(tmp_path: Path) -> None:
+    """A node believes a member's notice that the cluster was recovered, even if that member has another address by
+    now."""
+    with a_node("11") as a:
+        append_configuration(a, cmd.Configuration(["a:1", "b:1", "c:1"], [], {"b:1": "id of b"}))
+        assert run_timeline(a, tmp_path, "t", address="x:1") == ""
+        assert a.elections.abstains
+
+
+def test_a_notice_does_not_end_an_election_between_two_leaders(tmp_path: Path) -> None:
+    """If a candidate has had a leader since its start, its cluster may be alive. So it can still win after a notice
+    that the cluster was recovered elsewhere."""
+    with a_node("11") as a:
+        a.elections.follow(a.peer("c"), 1)
+        a.now += 2 * TIMEOUT
+        a.elections._become_candidate(transfer=False)
+        run_timeline(a, tmp_path, "t")
+        a.receive(a.elections.on_vote_reply, "c", VoteReply(2, True, False, 2))
+        assert a.state.is_leader
 
 
 def test_a_vote_waits_for_the_disk() -> None:
