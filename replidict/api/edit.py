@@ -40,7 +40,8 @@ class Edit:
         if is_in_body(core.copy) or is_in_edit(core.copy, task):
             raise ReplidictError(
                 f"edit({brief(key)}) can't be used inside another edit or a transaction. To change several values "
-                "together, call transact(function, writeback=True), and read and change them all in that function"
+                "together, call transact(function, writeback=True), and read and change them through the transaction "
+                "that the function gets"
             )
         self._core = core
         self._key = key

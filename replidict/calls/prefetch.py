@@ -333,7 +333,8 @@ class Prefetcher:
                 continue
             if request is queue.last:
                 queue.last = None
-                queue.was_empty = request.write.result is not True  # True if the job was granted without waiting
+                was_granted_at_once = request.write.result is True
+                queue.was_empty = not was_granted_at_once
                 queue.batch = 1 if queue.was_empty else min(queue.batch * GROWTH, BATCH_MAX)
             if state is HELD:
                 self._on_grant(queue, request)

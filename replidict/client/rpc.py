@@ -541,9 +541,8 @@ def follow(
 
     def connect_to(address: str) -> Client:
         new_client = connect(address)
-        if (
-            address != first_address and new_client.cluster_id != cluster_id
-        ):  # a learned address may mean another machine here
+        # A learned address may mean another machine here.
+        if address != first_address and new_client.cluster_id != cluster_id:
             new_client.close()
             raise UnreachableError(f"{address} belongs to another cluster")
         return new_client

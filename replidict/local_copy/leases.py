@@ -267,9 +267,8 @@ class HeldLeases:
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
         if self.expire_if_overdue(lease) or lease.why:
-            why = lease.why or _loss_reason(
-                lease, self._not_renewed(lease)
-            )  # another thread is still marking it as lost
+            # `lease.why` is empty if another thread is still marking the lease as lost.
+            why = lease.why or _loss_reason(lease, self._not_renewed(lease))
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {why}")
 
     def revoke_if_lost(self, lease: HeldLease) -> None:

@@ -461,9 +461,8 @@ class LockRequests:
             assert isinstance(result, int)
             request.token = result
             request.answer = HELD
-        self._sync_with_state_machine(
-            request
-        )  # a snapshot that was installed in the meantime may be newer than the answer
+        # A snapshot that was installed in the meantime may be newer than the answer.
+        self._sync_with_state_machine(request)
         request.woken()
 
     def on_requests_changed(self, numbers: Iterable[int]) -> None:
