@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+from collections import deque
 from collections.abc import Callable
 from math import inf
 from random import Random
@@ -28,8 +30,9 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.access.work import BATCH_WORK
 from replidict.fsm.outcomes import BatchApplied, Refusal
 from replidict.fsm.state_machine import StateMachine
-from replidict.fsm.values.codec import DEFAULT_CODEC, decode, encode, encode_key
-from replidict.local_copy.congestion import SMALL_BYTES
+from replidict.fsm.values.codec import DEFAULT_CODEC, LARGE, decode, encode, encode_key
+from replidict.local_copy import proposals
+from replidict.local_copy.congestion import SAMPLES, SMALL_BYTES
 from replidict.local_copy.proposals import (
     LARGE_RESULT,
     RETRY_AFTER,
@@ -43,6 +46,7 @@ from replidict.local_copy.proposals import (
 )
 from replidict.local_copy.statistics import Statistics
 from replidict.options import Options
+from replidict.runtime.threads import Latch
 from replidict.version import LEVEL
 from tests.support.state_machine import apply_next, batch
 from tests.support.storage import put
@@ -85,8 +89,9 @@ class Process:
         self.wake = Mock()
         self.machine = StateMachine(DEFAULT_CODEC)
         apply_next(self.machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
+        self.state = SimpleNamespace(leader="b:1")
         consensus: Any = SimpleNamespace(
-            clock=lambda: self.now, rng=Random(1), forwarding=self.leader, state=SimpleNamespace(leader="b:1")
+            clock=lambda: self.now, rng=Random(1), forwarding=self.leader, state=self.state
         )
         self.proposals = Proposals(consensus, OPTIONS, self.wake, self.level, Statistics(consensus.clock), lambda: None)
 
@@ -134,6 +139,17 @@ class Process:
         commands = self.step()
         assert len(commands) == number
         return writes, commands
+
+    def overload(self) -> None:
+        """Put a long backlog ahead of the queued writes, and confirm part of it, in batches that take a second each."""
+        for _ in range(2 * SAMPLES * WINDOW):
+            self.submit(put("load", 1), OPTIONS.max_command_bytes, first=True)
+        commands = self.step()
+        for _ in range(SAMPLES):
+            self.now += 1
+            self.commit(*commands)
+            commands = self.step()
+        assert self.proposals.is_overloaded
 
     def end_session(self) -> None:
         """Have another process close the session, which this process doesn't notice."""
@@ -325,6 +341,56 @@ def test_a_batch_that_depends_on_the_clock_says_so(p: Process) -> None:
     assert (type(batch_in(plain)), type(batch_in(timed))) == (cmd.Batch, cmd.TimedBatch)
 
 
+def test_an_idle_process_lets_the_node_sleep(p: Process) -> None:
+    """A process asks for no further step while it only waits for an answer, nor after the answer. The node's thread
+    would otherwise spin.
+    """
+    _, commands = p.send_batches(1)
+    assert not (p.proposals.waiting or p.proposals.unsent)
+    p.commit(*commands)
+    assert not (p.proposals.waiting or p.proposals.unsent)
+
+
+def test_an_answer_wakes_the_node_for_the_writes_that_are_left(p: Process) -> None:
+    """If writes are still queued when a batch is answered, the node takes another step at once."""
+    for _ in range(WINDOW + 1):
+        p.count(SMALL_BYTES)
+    commands = p.step()
+    assert not p.proposals.waiting
+    p.commit(commands[0])
+    assert p.proposals.waiting
+
+
+def test_the_ttl_of_a_lease_counts_from_before_it_was_sent(p: Process) -> None:
+    """A write for a lease records when it left the queue. A resend doesn't change that time, because the first copy may
+    be the one that is applied, and the holder must never count on more time than the cluster grants.
+    """
+    write = p.submit(cmd.OpenLease(7, 1000))
+    p.now = 101.0
+    commands = p.step()
+    p.now = 102.0
+    p.leader.connection = 2
+    assert p.step() == commands
+    assert write.taken_at == 101.0
+
+
+def test_the_oldest_write_and_the_largest_batch_in_flight_are_reported(p: Process) -> None:
+    """`in_flight` tells when the oldest unconfirmed write was made, and the size of the largest batch. A connected
+    process uses this to tell a slow upload from a dead node. A batch without writes counts from when it was sent.
+    """
+    assert p.proposals.in_flight() is None
+    oldest = p.count(SMALL_BYTES)
+    p.now = 101.0
+    p.submit(put("k", bytes(1000)), SMALL_BYTES)
+    p.now = 102.0
+    _, large = p.step()
+    assert p.proposals.in_flight() == (100.0, len(large))
+    p.proposals.give_up(oldest)
+    p.leader.connection = 2
+    p.step()
+    assert p.proposals.in_flight() == (101.0, len(large))
+
+
 # -- sessions ---------------------------------------------------------------------------------------------------------
 
 
@@ -465,6 +531,120 @@ def test_a_clone_may_share_only_the_writes_from_before_the_session() -> None:
     assert outcomes(earlier, later) == [1, "waiting"]
 
 
+def test_a_late_copy_of_the_request_for_an_ended_session_is_ignored() -> None:
+    """If a resent request for a session is committed only after that session has ended, the process carries on."""
+    p = Process()
+    first = p.count()
+    request = p.step()
+    p.commit(*request)
+    p.settle()
+    p.end_session()
+    second = p.count()
+    p.commit(*p.step())
+    p.commit(*request)
+    p.settle()
+    assert outcomes(first, second) == [1, 2]
+
+
+def test_a_second_session_stays_open_if_the_cluster_cannot_close_it() -> None:
+    """If the cluster's feature level is too low to close a second session, the process doesn't try. That write would
+    hold up all later ones.
+    """
+    p = Process()
+    p.level.current = cmd.CloseSession.level - 1
+    write = p.count()
+    request = p.step()
+    p.commit(*request, *request)
+    p.settle()
+    assert outcomes(write) == [1]
+
+
+def test_a_large_result_is_acknowledged_only_while_its_session_is_open(p: Process) -> None:
+    """A large result that is a list of values is acknowledged, too. If its session has ended, nothing is sent."""
+    for has_ended in False, True:
+        p.submit(put("k", bytes(LARGE_RESULT)))
+        p.submit(cmd.PopItem())
+        p.commit(*p.step())
+        if has_ended:
+            p.proposals.on_session_ended()
+        commands = p.step()
+        assert len(commands) == (0 if has_ended else 1)
+        p.commit(*commands)
+
+
+def test_a_session_that_once_held_a_value_is_closed(p: Process) -> None:
+    """`close_session` closes a session that has returned a value, even if the last result was not a value."""
+    p.count()
+    p.settle()
+    p.submit(cmd.Delete(encode_key("absent")))
+    p.settle()
+    p.wake.side_effect = p.settle
+    p.proposals.close_session(0, always=False)
+    assert not p.machine.sessions
+
+
+@pytest.mark.parametrize(("has_written", "may_be_cloned"), [(False, False), (True, False), (True, True)])
+def test_closing_leaves_no_session_and_no_write_behind(has_written: bool, may_be_cloned: bool) -> None:
+    """`close_session` opens a new session only if a clone may share the old one, and then closes both."""
+    p = Process()
+    p.proposals.era = lambda: "before"
+    if has_written:
+        p.count()
+        p.settle()
+    if may_be_cloned:
+        p.proposals.era = lambda: "after"
+    applied_index = p.machine.applied_index
+
+    def wait(latch: Latch, seconds: float) -> bool:
+        p.settle()
+        return latch.is_set
+
+    with patch.object(Latch, "wait", wait):
+        p.proposals.close_session(1, always=True)
+    assert not p.machine.sessions and not p.proposals.busy
+    if not may_be_cloned:
+        assert p.machine.applied_index == applied_index + has_written
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_a_clone_shares_only_the_first_batch_of_a_session(is_in_flight: bool) -> None:
+    """After the first batch, even writes from before the session was requested go to a new session. A batch in flight
+    is answered first, also if the process is cloned just while it makes the next batch.
+    """
+    p = Process()
+    p.proposals.era = lambda: "before"
+    writes = [p.count(SMALL_BYTES), p.count(SMALL_BYTES)]
+    p.commit(*p.step())
+    p.leader.accepts = lambda command: False  # ends the step after the first batch is made
+    p.step()
+    p.leader.accepts = lambda command: True
+    eras = iter(["before"] if is_in_flight else [])
+    p.proposals.era = lambda: next(eras, "after")
+    (command,) = p.step()
+    p.commit(command)
+    (request,) = p.step() + p.step()
+    assert isinstance(cmd.decode_at(0, request), cmd.OpenSession)
+    p.commit(request)
+    p.settle()
+    assert (outcomes(*writes), p.content) == ([1, 2], {"counter": 2})
+
+
+def test_a_clone_does_not_separate_a_write_from_the_operation_before_it() -> None:
+    """If a write has to wait for a new session because the process may have a clone, its `before` operation waits with
+    it, and is applied only once.
+    """
+    p = Process()
+    p.proposals.era = lambda: "before"
+    p.submit(put("k", 1))
+    request = p.step()
+    p.now += 1
+    write = p.count(before=increment("counter"))
+    p.proposals.era = lambda: "after"
+    p.commit(*request)
+    p.settle()
+    assert (outcomes(write), p.content) == ([1], {"k": 1, "counter": 2})
+
+
 # -- callers that stop waiting ----------------------------------------------------------------------------------------
 
 
@@ -543,6 +723,61 @@ def test_a_detached_write_is_sent_only_until_its_deadline(p: Process, after: int
     p.leader.connection = 2
     p.settle()
     assert p.content == content
+
+
+def test_a_write_that_could_not_be_recalled_is_still_answered(p: Process) -> None:
+    """A failed `recall` leaves the write as it was: it is resent to a new leader, and its caller gets the result."""
+    (write,), _ = p.send_batches(1)
+    assert not p.proposals.recall(write)
+    p.leader.connection = 2
+    p.commit(*p.step())
+    assert outcomes(write) == [1]
+
+
+def test_a_write_that_is_given_up_while_its_batch_is_made_is_never_applied(p: Process) -> None:
+    """If a caller gives up just after the node's thread has taken its write from the queue, and is told that the write
+    was never sent, the write stays out of the batch.
+    """
+    write = p.count()
+    was_never_sent: list[bool] = []
+
+    class Level:
+        """The node's thread reads the level after it has taken the write, and before it marks the write as sent."""
+
+        @property
+        def current(self) -> int:
+            was_never_sent.append(p.proposals.give_up(write))
+            return LEVEL
+
+    with patch.object(p.proposals, "_level", Level()):
+        p.settle()
+    assert (was_never_sent, p.content) == ([True], {})
+
+
+def test_a_write_that_is_queued_again_can_be_taken_back(p: Process) -> None:
+    """A write that waits for a new session is certainly not applied yet, so it can be recalled."""
+    (write,), commands = p.send_batches(1)
+    p.end_session()
+    p.commit(*commands)
+    assert p.proposals.recall(write)
+    p.settle()
+    assert p.content == {}
+
+
+def test_a_detached_write_is_forgotten_once_it_is_answered(p: Process) -> None:
+    """The process keeps no reference to a detached write that was answered, even if it has no deadline."""
+
+    def done() -> None:
+        pass
+
+    write = Write(increment("counter"), 10, done)
+    reference = weakref.ref(done)
+    p.proposals.submit(write)
+    p.proposals.detach(write, inf)
+    del write, done
+    p.settle()
+    p.step()
+    assert reference() is None
 
 
 # -- errors -----------------------------------------------------------------------------------------------------------
@@ -647,6 +882,79 @@ def test_a_write_waits_for_its_feature_level(p: Process, rises: bool) -> None:
     assert list(p.content) == (["earlier", "counter", "later"] if rises else ["earlier", "later"])
 
 
+def test_an_operation_that_no_node_could_decode_is_never_queued(p: Process) -> None:
+    """An operation with an argument of the wrong type raises `TypeError`. In the log, it would stop every node."""
+    wrong_type: Any = "soon"
+    with pytest.raises(TypeError, match="was not sent"):
+        p.submit(cmd.OpenLease(7, wrong_type))
+
+
+def test_a_write_that_is_sent_while_the_node_stops_is_not_reported_as_unsent(p: Process) -> None:
+    """If the node sends a write and stops before `submit` has returned, the write raises `OutcomeUnknown`, and not the
+    node's error, which would mean that it is not applied.
+    """
+
+    class Queue(deque[Write]):
+        def append(self, write: Write) -> None:
+            super().append(write)
+            p.step()
+            p.proposals.stop(ClosedError("closed"))
+
+    with patch.object(p.proposals, "_queue", Queue()):
+        assert outcomes(p.count()) == [OutcomeUnknown]
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("DictFull", "max_dict_bytes"),
+        ("QuotaFull", "replidict quota set"),
+        ("OfALaterRelease", "OfALaterRelease"),
+    ],
+)
+def test_a_refusal_says_what_to_do(name: str, words: str) -> None:
+    """The error for a full dict or quota names the limit to raise. The error for an unknown refusal names its type."""
+    assert words in str(refusal_in(f"{name}: the reason"))
+
+
+def test_a_large_batch_is_refused_if_there_is_no_memory_to_encode_it(p: Process) -> None:
+    """A large batch is encoded with `encode_large`, which raises `MemoryError` where msgspec's encoder would crash."""
+    write = p.count(LARGE)
+    with patch.object(proposals, "encode_large", side_effect=MemoryError):
+        p.settle()
+    assert outcomes(write) == [NotCommitted]
+
+
+@pytest.mark.parametrize("role", ["holder", "proxy", "trusted"])
+def test_only_the_work_for_a_token_is_limited(p: Process, role: str) -> None:
+    """The limit on work applies to the holder of a token and to a process that acts for one, and includes the `before`
+    operation. Other writes have no such limit.
+    """
+    p.proposals.has_token = role == "holder"
+    update = cmd.Update([(encode_key(number), encode(0)) for number in range(BATCH_WORK // 2 + 1)])
+    write = p.submit(cmd.AsToken("id", update) if role == "proxy" else update, before=update)
+    p.step()
+    assert outcomes(write) == ["waiting" if role == "trusted" else EncodingError]
+
+
+def test_a_token_may_use_all_the_work_of_a_batch(p: Process) -> None:
+    """A write of exactly `BATCH_WORK` is sent, as the message for a larger one promises."""
+    p.proposals.has_token = True
+    p.submit(cmd.Update([(encode_key(number), encode(0)) for number in range(BATCH_WORK)]))
+    assert len(p.step()) == 1
+
+
+def test_a_write_needs_the_highest_feature_level_of_its_parts(p: Process) -> None:
+    """A transaction is not sent if it contains a write that some member would not know."""
+    p.level.current = cmd.Transact.level
+    p.level.refusal = lambda needed: "a member has an older release"
+    plain = p.submit(cmd.Transact([], []))
+    p.settle()
+    too_new = p.submit(cmd.Transact([], [cmd.FinishJob(encode_key("job"), 1)]))
+    p.settle()
+    assert outcomes(plain, too_new) == [0, NotCommitted]
+
+
 # -- no room ----------------------------------------------------------------------------------------------------------
 
 
@@ -725,6 +1033,48 @@ def test_values_that_the_node_has_left_out_are_refused(p: Process, with_delete: 
     assert outcomes(*writes) == ([DiskFull, False] if with_delete else [DiskFull])
 
 
+@pytest.mark.parametrize(("alone", "words"), [(True, "the disk of this node"), (False, "the disks of most members")])
+def test_the_error_says_which_disk_is_full(p: Process, alone: bool, words: str) -> None:
+    """`DiskFull` blames this node's disk only if the node has no peers."""
+    p.leader.room = 0
+    p.leader.alone = alone
+    write = p.count()
+    p.now += 1.1 * ROOM_WAIT
+    p.settle()
+    with pytest.raises(DiskFull, match=words):
+        result_of(write)
+
+
+def test_a_full_disk_refuses_even_the_small_values_that_memory_allows(p: Process) -> None:
+    """`largest_write` makes an exception only for a lack of memory. If the disk is full too, no value is sent."""
+    p.leader.room = 0
+    p.proposals.out_of_memory = "the memory is full"
+    p.proposals.largest_write = 100
+    write = p.count()
+    p.now += 1.1 * ROOM_WAIT
+    assert p.step() == []
+    assert outcomes(write) == [DictFull]
+
+
+def test_a_delete_does_not_wait_for_room(p: Process) -> None:
+    """While space is being freed on a full disk, a batch that stores no value is sent at once."""
+    p.leader.room = 0
+    p.leader.frees_room = True
+    write = p.submit(cmd.Delete(encode_key("k")))
+    p.commit(*p.step())
+    assert outcomes(write) == [False]
+
+
+@pytest.mark.parametrize("room", [0, inf])
+def test_a_delete_in_an_oversized_batch_is_not_blamed_on_the_disk(p: Process, room: float) -> None:
+    """If the node drops a whole batch, a delete in it raises `ValueTooLarge`, even if the disk has filled up."""
+    write = p.submit(cmd.Delete(encode_key("k")))
+    (command,) = p.step()
+    p.leader.room = room
+    p.commit(cmd.without_operations(command))
+    assert outcomes(write) == [ValueTooLarge]
+
+
 # -- overload ---------------------------------------------------------------------------------------------------------
 
 
@@ -758,6 +1108,42 @@ def test_a_slow_batch_alone_refuses_no_write(p: Process) -> None:
     assert not p.proposals.is_overloaded
     p.settle()
     assert outcomes(write) == [2]
+
+
+FINISH_JOB = cmd.FinishJob(encode_key("job"), 1)
+
+
+@pytest.mark.parametrize(
+    ("operation", "is_refused"),
+    [
+        (FINISH_JOB, False),
+        (cmd.Transact([], [put("k", 1), FINISH_JOB]), False),
+        (cmd.Fenced("lock", 1, cmd.Transact([], [FINISH_JOB])), False),
+        (cmd.Transact([], [put("k", 1)]), True),
+        (cmd.Fenced("lock", 1, put("k", 1)), True),
+    ],
+)
+def test_overload_never_refuses_the_end_of_a_job(p: Process, operation: cmd.Operation, is_refused: bool) -> None:
+    """Under overload, a late write is refused while it is still far back in the queue, unless it ends a job, alone or
+    in a transaction. Either way, a late write behind it is refused too.
+    """
+    write = p.submit(operation, timeout=5)
+    behind = p.count(timeout=5)
+    p.overload()
+    assert outcomes(write, behind) == [NotCommitted if is_refused else "waiting", NotCommitted]
+
+
+def test_overload_is_not_blamed_after_the_leader_is_lost(p: Process) -> None:
+    """A process counts as overloaded only while there is a leader, and starts afresh with a new one."""
+    p.count()
+    p.overload()
+    assert "overloaded" in p.proposals.why_behind()
+    p.state.leader = None
+    assert not p.proposals.is_overloaded
+    p.state.leader = "c:1"
+    p.leader.connection = 2
+    p.step()
+    assert not p.proposals.is_overloaded
 
 
 # -- all at once ------------------------------------------------------------------------------------------------------

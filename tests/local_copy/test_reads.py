@@ -13,7 +13,8 @@ import pytest
 from replidict.errors import ClosedError, StorageError
 from replidict.fsm import commands as cmd
 from replidict.fsm import coordination
-from replidict.local_copy.reads import RETRY_PAUSE, Read, Reads, confirm
+from replidict.local_copy.reads import RETRY_PAUSE, QueryRead, Read, Reads, confirm
+from replidict.messages.queries import Count
 from replidict.version import LEVEL
 from tests.support.state_machine import apply_next, opened, perform
 from tests.support.storage import put
@@ -215,3 +216,14 @@ def test_a_doubt_is_reported_only_on_a_current_copy(copy: Copy, is_doubtful: boo
         copy.reads.stop(ClosedError("closed"))
     copy.step(last_applied=5)
     assert report.call_count == reports
+
+
+def test_a_query_returns_its_answer_or_raises_its_error() -> None:
+    """`QueryRead.take` returns the node's answer only if the read has not failed."""
+    read = QueryRead(Mock(), Count(b"prefix"))
+    read.result = answer = Mock()
+    read.answer()
+    assert read.take() is answer
+    read.answer(ClosedError("closed"))
+    with pytest.raises(ClosedError):
+        read.take()
