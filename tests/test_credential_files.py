@@ -8,7 +8,7 @@ from replidict.http.server import token_of
 from replidict.security import as_typed, read_secret, security_for
 from replidict.token_keys import new_token, parse_token
 from tests.support.clusters import free_addresses
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.wire import SECRET
 
 ADDRESS = "127.0.0.1:7000"
@@ -56,7 +56,7 @@ def test_differently_saved_files_fit_together(tmp_path):
     (address,) = free_addresses(1)
     secret = read_secret(save(tmp_path / "notepad", SECRET, "utf-8"))
     with ReplicatedDict(tmp_path / "n", address=address, secret=secret) as d:
-        out(d, "set", "k", "v", "--secret-file", save(tmp_path / "powershell", SECRET))
-        assert out(d, "keys", "--token-file", save(tmp_path / "token", d.create_token("t", read=[""]))) == "k\n"
+        stdout_of(d, "set", "k", "v", "--secret-file", save(tmp_path / "powershell", SECRET))
+        assert stdout_of(d, "keys", "--token-file", save(tmp_path / "token", d.create_token("t", read=[""]))) == "k\n"
         with ReplicatedDict.connect(address, secret=SECRET) as program:
             assert program["k"] == "v" and not program.status().old_secret

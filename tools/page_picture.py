@@ -16,8 +16,8 @@ from pathlib import Path
 
 from selenium import webdriver
 
-from tests.support.browser import chromium_runs
-from tests.support.serving import ROOT, leader_of, three
+from tests.support.browser import headless_chromium
+from tests.support.serving import ROOT, leader_of, three_served_nodes
 
 WIDTH = 1040
 
@@ -57,7 +57,7 @@ def take(driver: webdriver.Chrome, to: Path) -> None:
 def main(seconds: float = 300.0) -> None:
     """Run three nodes, and three processes that share one of them. Halfway, kill the leader to cause an election."""
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as end:
-        nodes, urls = end.enter_context(three(Path(scratch), flags="--election-timeout 2"))
+        nodes, urls = end.enter_context(three_served_nodes(Path(scratch), flags="--election-timeout 2"))
         for number, script in enumerate(["reports.py", "shop.py", "crawler.py"]):
             Path(scratch, script).write_text(WORKER)
             worker = subprocess.Popen([sys.executable, script, str(number)], cwd=scratch)
@@ -69,7 +69,7 @@ def main(seconds: float = 300.0) -> None:
         leader.end(signal.SIGKILL)
         leader.start()
         # Start the browser long before the picture, because starting it keeps both processors busy.
-        driver = end.enter_context(chromium_runs())
+        driver = end.enter_context(headless_chromium())
         driver.get(urls[1])
         time.sleep(seconds / 2)
         take(driver, ROOT / "docs" / "page.png")

@@ -45,7 +45,7 @@ from tests.support.clusters import (
     standing_still,
     wait_until,
 )
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -502,7 +502,7 @@ async def test_transactions(a: Async) -> None:
     # A conflict that is raised inside a task group also makes `transact` run the function again.
     async def in_a_group(t: Any) -> None:
         async with asyncio.TaskGroup() as group:
-            t["b"] = t["a"] if t["a"] > 10 else await meanwhile(a.update, {"a": 11, "c": 0}) or t["c"]
+            t["b"] = t["a"] if t["a"] > 10 else await write_concurrently(a.update, {"a": 11, "c": 0}) or t["c"]
             group.create_task(asyncio.sleep(0))
 
     assert await a.transact(in_a_group) is None and await a.get("b") == 11

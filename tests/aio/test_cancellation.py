@@ -19,7 +19,7 @@ from replidict import Held, Options, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
 from tests.support.clusters import KINDS_BY_SPEED, Dict, alone, standing_still, wait_until
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 Scenario = Callable[[Async], Coroutine[Any, Any, None]]
@@ -161,7 +161,7 @@ async def transact(a: Async) -> None:
         runs += 1
         t["x"] = t["counter"]
         if runs == 1:
-            await meanwhile(a.increment, "counter")
+            await write_concurrently(a.increment, "counter")
 
     await a.transact(body)
     async with a.transaction(linearizable=True) as t:

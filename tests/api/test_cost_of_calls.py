@@ -22,7 +22,7 @@ from replidict import ReplicatedDict, Transaction
 from replidict.fsm.key_map import KeyMap
 from tests.support import every_call
 from tests.support.clusters import STEADY, cluster, leader_of, opener_for
-from tests.support.every_call import USES, administration, background_work, blocking
+from tests.support.every_call import USES, administration, background_work, run_without_loop
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +106,7 @@ class Work:
             sys.settrace(self.trace)
             try:
                 for program in programs:
-                    blocking(program(d, number))
+                    run_without_loop(program(d, number))
             finally:
                 sys.settrace(None)
                 self._caller = None

@@ -18,9 +18,9 @@ from replidict.fsm.values.custom_codec import LABEL_LEVEL, labelled
 from replidict.node.relays import codec_relay
 from tests.support import state_machine
 from tests.support.clusters import QUICK, free_addresses, open_member, wait_until
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.http import client_of
-from tests.support.share import is_free, kill_node, opened, served
+from tests.support.share import kill_node, left_nothing_behind, open_attachable, open_shared
 
 
 class Codec:
@@ -113,7 +113,7 @@ def test_a_codec_may_change_if_it_still_reads_the_format(before, after):
 def test_only_an_unused_dict_becomes_fully_labelled():
     """Raising the feature level marks a dict as fully labelled only if no session is open, because an older session may
     still deliver a value without a label. The mark survives a snapshot."""
-    for machine, expected in ((StateMachine(DEFAULT_CODEC), True), (state_machine.opened(), False)):
+    for machine, expected in ((StateMachine(DEFAULT_CODEC), True), (state_machine.new_state_machine(), False)):
         state_machine.apply_next(machine, cmd.encode(cmd.RaiseLevel(LABEL_LEVEL)))
         machine.take_changes()
         assert machine.is_fully_labelled() is state_machine.reloaded(machine).is_fully_labelled() is expected
@@ -169,7 +169,7 @@ def test_a_node_without_the_codec_serves_errors(tmp_path):
     """If `replidict serve` runs the node without the programs' custom codec, `get`, `export` and HTTP report an error
     for the programs' values. The programs, in turn, don't misread what the command writes."""
     (address,) = free_addresses(1)
-    with served(tmp_path, address=address) as node, ReplicatedDict.attach(tmp_path, codec=JSON) as d:
+    with open_attachable(tmp_path, address=address) as node, ReplicatedDict.attach(tmp_path, codec=JSON) as d:
         d["n"] = 7
         for arguments in (["get", "n"], ["export"]):
             done = run(address, *arguments)
@@ -178,7 +178,7 @@ def test_a_node_without_the_codec_serves_errors(tmp_path):
         with client_of(node) as client:
             answer = client.get("/kv/n")
             assert answer.is_error and "custom codec" in answer.text
-        out(address, "set", "text", "")
+        stdout_of(address, "set", "text", "")
         with pytest.raises(DecodingError, match="built-in codec"):
             d.get("text", linearizable=True)
 
@@ -189,19 +189,19 @@ def test_the_command_uses_the_codec_of_a_shared_dict(tmp_path):
     program. That works even if the program never uses its dict, and after the node process has been killed."""
     (address,) = free_addresses(1)
     threads = set(threading.enumerate())
-    with opened(tmp_path, address=address, codec=JSON, timeout=60.0) as d:
-        out(address, "set", "colour", "blue")
-        opened(tmp_path, codec=JSON).close()  # leaves a dead connection behind
-        assert out(address, "increment", "n") == "1\n"
-        assert out(address, "increment", "n") == "2\n"
+    with open_shared(tmp_path, address=address, codec=JSON, timeout=60.0) as d:
+        stdout_of(address, "set", "colour", "blue")
+        open_shared(tmp_path, codec=JSON).close()  # leaves a dead connection behind
+        assert stdout_of(address, "increment", "n") == "1\n"
+        assert stdout_of(address, "increment", "n") == "2\n"
         assert d.get("colour", linearizable=True) == "blue"
         kill_node(tmp_path)
         d["n"] = 7
-        assert out(address, "get", "n") == "7\n"
-        with opened(tmp_path) as without_codec:
+        assert stdout_of(address, "get", "n") == "7\n"
+        with open_shared(tmp_path) as without_codec:
             without_codec["built-in"] = 50
         assert "written with the built-in codec" in run(address, "get", "built-in").stderr
-    assert is_free(tmp_path)
+    assert left_nothing_behind(tmp_path)
     wait_until(lambda: set(threading.enumerate()) <= threads, "the codec's thread has exited")
 
 

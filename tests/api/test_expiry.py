@@ -44,7 +44,7 @@ from tests.support.clusters import (
 )
 from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
-from tests.support.state_machine import opened
+from tests.support.state_machine import new_state_machine
 
 
 @pytest.fixture
@@ -288,7 +288,7 @@ def reads_of_a_follower() -> tuple[Reads, SimpleNamespace, list[Callable[[int | 
     asked: list[Callable[[int | None], None]] = []
     state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
     engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
-    return Reads(engine, opened().coordination, lambda: None), state, asked
+    return Reads(engine, new_state_machine().coordination, lambda: None), state, asked
 
 
 def test_a_read_asks_again_if_its_leader_is_lost() -> None:

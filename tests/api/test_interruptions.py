@@ -39,7 +39,7 @@ from tests.support.clusters import (
     wait_until,
 )
 from tests.support.internals import copy_of, runner_of
-from tests.support.line_interrupts import interrupted
+from tests.support.line_interrupts import interrupt_at_line
 
 pytestmark = pytest.mark.slow
 
@@ -388,7 +388,7 @@ def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
     for point in range(100):
         runs: list[int] = []
         thread = OwnThread(lambda runs=runs: runs.append(1), "replidict test")  # type: ignore[misc]
-        if not interrupted(point, thread.start):
+        if not interrupt_at_line(point, thread.start):
             assert point > 5
             thread.join()
             return

@@ -22,7 +22,7 @@ from replidict.fsm.coordination import PER_ENTRY_MAX
 from replidict.testing import fail_next
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -140,7 +140,7 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
         if fails:
             raise ZeroDivisionError
         if len(runs) < 4:
-            meanwhile(d.increment, "stock")
+            write_concurrently(d.increment, "stock")
 
     with pytest.raises(ZeroDivisionError):
         d.transact(place, True)

@@ -67,7 +67,7 @@ from tests.support.clusters import (
     wait_for_leader,
     wait_until,
 )
-from tests.support.concurrency import in_child, in_threads, raised_by, run
+from tests.support.concurrency import in_child, in_threads, raised_by, run_script
 from tests.support.descriptors import open_descriptors
 from tests.support.internals import copy_of, runner_of
 from tests.support.platforms import needs_full_device
@@ -380,7 +380,7 @@ def test_forgotten_collected_by_its_own_thread(open_dict: Opener, caplog: pytest
 
 def assert_exits_with_a_warning(opening: str, then: str) -> None:
     """Run a program that opens a dict, executes `then`, and exits without closing the dict."""
-    ended = run(f"d = {opening}; {then}; print('done', flush=True)", flags=["-W", "always"])
+    ended = run_script(f"d = {opening}; {then}; print('done', flush=True)", flags=["-W", "always"])
     assert (ended.returncode, ended.stdout) == (0, "done\n")
     assert "ResourceWarning" in ended.stderr and "not closed" in ended.stderr
     assert "Traceback" not in ended.stderr
@@ -415,7 +415,7 @@ with {in_a_program(open_dict)} as d:
     d["a"] = 1
 print("opened again", flush=True)
 """
-    ended = run(script, flags=["-W", "error"])
+    ended = run_script(script, flags=["-W", "error"])
     assert (ended.returncode, ended.stdout) == (0, "opened again\n")
     assert "ResourceWarning" in ended.stderr
 
@@ -450,7 +450,7 @@ for waits in (follow, d.watch("nothing").next, d.lock("x").acquire, d.lock("x").
     threads[-1].start()
 stepped.wait()
 """
-    ended = run(script)
+    ended = run_script(script)
     assert (ended.returncode, ended.stderr.count("ValueError: my own")) == (0, 1)
     assert ended.stderr.count("Exception in thread") == 1
 
@@ -470,7 +470,7 @@ for time, share in enumerate((False, False, True, True), 1):
         assert d["n"] == 10 * time
 print("fine")
 """
-    ended = run(script, str(tmp_path / "d"))
+    ended = run_script(script, str(tmp_path / "d"))
     assert (ended.returncode, ended.stdout) == (0, "fine\n"), ended.stderr
 
 
@@ -486,7 +486,7 @@ with {in_a_program(open_dict)} as d:
     gevent.joinall([gevent.spawn(d.increment, "n") for _ in range(10)], raise_error=True)
     print([each.get() for each in [gevent.spawn(d.get, "n") for _ in range(3)]])
 """
-        ended = run(script)
+        ended = run_script(script)
     assert (ended.returncode, ended.stdout) == (0, "[10, 10, 10]\n"), ended.stderr
 
 
@@ -508,7 +508,7 @@ for share in (False, True):
     except ReplidictError as error:
         print("patch first" in str(error))
 """
-    assert run(script, str(tmp_path / "d")).stdout == "2\nTrue\nTrue\n"
+    assert run_script(script, str(tmp_path / "d")).stdout == "2\nTrue\nTrue\n"
 
 
 # -- fork -----------------------------------------------------------------------------------------------------------
@@ -564,7 +564,7 @@ with {in_a_program(open_dict)} as d:
 with {in_a_program(open_dict)} as d:
     print(dict(d))
 """
-    ended = run(script, flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
+    ended = run_script(script, flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
 
 

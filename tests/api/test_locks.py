@@ -35,7 +35,7 @@ from replidict.local_copy import waiting
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, cluster, set_timeout, standing_still, wait_until
 from tests.support.internals import copy_of
-from tests.support.line_interrupts import interrupted
+from tests.support.line_interrupts import interrupt_at_line
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
                 pass
 
         points = 0
-        while interrupted(points, work):
+        while interrupt_at_line(points, work):
             wait_until(lambda: [each.name for each in d.locks()] == ["another"], f"it is free, after line {points}")
             points += 1
         assert points > 50
@@ -90,7 +90,7 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
         held = lock.held
         assert held is not None
         release = partial(waiting.run, copy_of(d), locks.release, held, 10)
-        reached = interrupted(point, release, release)
+        reached = interrupt_at_line(point, release, release)
         assert d.locks() == ()
         release()
         point += 1

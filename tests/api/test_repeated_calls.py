@@ -46,7 +46,7 @@ from tests.support.clusters import (
     set_timeout,
     wait_until,
 )
-from tests.support.every_call import PREFIXES, USES, administration, blocking, do, name, ttl
+from tests.support.every_call import PREFIXES, USES, administration, do, name, run_without_loop, ttl
 from tests.support.internals import copy_of
 
 REPEATS = int(os.environ.get("REPLIDICT_REPEATS", "16"))
@@ -156,7 +156,7 @@ def test_calls_that_succeed(tmp_path, kind, monkeypatch):
         def repeat(numbers):
             for use in USES if kind == "token" else [*USES, administration]:
                 for n in numbers:
-                    loop.run(use(d.aio, n)) if n % 4 < 2 else blocking(use(d, n))
+                    loop.run(use(d.aio, n)) if n % 4 < 2 else run_without_loop(use(d, n))
 
         assert_steady([d, node], repeat)
 
@@ -205,7 +205,7 @@ def fail_repeatedly(d, waits, numbers):
 
     asyncio.run(in_tasks())
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(blocking, [attempt(wait, d, n) for wait in waits for n in numbers]))
+        list(pool.map(run_without_loop, [attempt(wait, d, n) for wait in waits for n in numbers]))
 
 
 @pytest.mark.mostly_slow

@@ -21,7 +21,7 @@ from replidict import DecodingError, EncodingError, ReplicatedDict
 from replidict.errors import from_signal
 from replidict.local_copy.runner import ThreadRunner
 from tests.support.clusters import QUICK, alone
-from tests.support.every_call import USES, administration, blocking, name, transactions
+from tests.support.every_call import USES, administration, name, run_without_loop, transactions
 from tests.support.line_interrupts import PACKAGE
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # an interrupted use closes nothing
@@ -81,7 +81,7 @@ def interrupt(d, use, *functions):
     """Interrupt a use at random places, and everywhere in the functions with these prefixes. It must still work."""
 
     def work():
-        blocking(use(d, next(NUMBERS)))
+        run_without_loop(use(d, next(NUMBERS)))
 
     work()
     places = places_in(work)

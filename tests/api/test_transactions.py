@@ -39,7 +39,7 @@ from replidict.fsm.state_machine import StateMachine
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until
-from tests.support.concurrency import in_threads, meanwhile
+from tests.support.concurrency import in_threads, write_concurrently
 from tests.support.internals import copy_of
 
 T = Transaction[Any, Any]
@@ -223,7 +223,7 @@ def test_a_body_runs_again_after_a_conflict(d: Dict) -> None:
         value: int = t["a"] + by
         runs.append(value)
         if len(runs) < 4:
-            meanwhile(d.increment, "a", 10)
+            write_concurrently(d.increment, "a", 10)
         t["b"] = value
         return value
 
@@ -239,7 +239,7 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
     def body(t: T) -> None:
         runs.append(t["a"])
         if len(runs) == 1:
-            meanwhile(d.set, "a", 0)
+            write_concurrently(d.set, "a", 0)
             raise ZeroDivisionError
         t["b"] = "done"
 
@@ -314,7 +314,7 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
 
     def body(t: T) -> None:
         runs.append(t["a"])
-        meanwhile(d.increment, "a")
+        write_concurrently(d.increment, "a")
         t["b"] = 0
 
     with pytest.raises(TransactionConflict, match="in all 3 attempts") as caught:
@@ -348,7 +348,7 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
     def body(t: T) -> None:
         runs.append(t["a"])
         if len(runs) == 1:
-            meanwhile(d.set, "a", 5)
+            write_concurrently(d.set, "a", 5)
         t["b"] = 0
 
     with pytest.raises(TransactionConflict, match=r"in all 2 attempts within 60 s, and nothing was written"):
@@ -610,7 +610,7 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     def lose_then_hang(t: T) -> None:
         runs.append(t["a"])
         if len(runs) <= LOSSES:
-            meanwhile(d.set, "a", 5)
+            write_concurrently(d.set, "a", 5)
             t["b"] = 0
         else:
             finished.wait(60)
@@ -720,7 +720,7 @@ def test_a_write_before_the_read_is_no_slip(replidict_dict):
         t["b"] = t["a"]
         d.transact(lambda inner: inner.set("c", inner["a"]))
         if t["b"] <= LOSSES:
-            meanwhile(d.increment, "a")
+            write_concurrently(d.increment, "a")
 
     d.transact(body, timeout=3600)  # in the last run, the nested call must not wait for the outer one's lock
     assert d["b"] == LOSSES + 1

@@ -18,7 +18,7 @@ from replidict.fsm.key_map import Hiding, KeyMap
 from replidict.local_copy.key_ranges import TRIES
 from replidict.local_copy.watch_history import MIRRORED_ENTRIES
 from tests.support.clusters import QUICK, alone, cluster, emptied, opener_for, standing_still, wait_until
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 COUNT = 200
@@ -27,7 +27,7 @@ READS = {
     "old keys": lambda d, t, number: t[f"old/{number}"],
     "absent keys": lambda d, t, number: t.get(f"absent/{number}"),
     "numbers": lambda d, t, number: t.get(number),
-    "new keys": lambda d, t, number: (meanwhile(d.set, f"new/{number}", 0), t[f"new/{number}"]),
+    "new keys": lambda d, t, number: (write_concurrently(d.set, f"new/{number}", 0), t[f"new/{number}"]),
     "prefixes": lambda d, t, number: t.scan(f"old/{number}/"),
 }
 
@@ -84,7 +84,7 @@ def test_a_function_that_only_reads_runs_once_on_a_current_copy(replidict_dict):
     changed meanwhile."""
     d = replidict_dict
     d["a"] = 1
-    assert d.transact(lambda t: (t["a"], meanwhile(d.increment, "a")), attempts=1) == (1, 2)
+    assert d.transact(lambda t: (t["a"], write_concurrently(d.increment, "a")), attempts=1) == (1, 2)
 
 
 @pytest.mark.parametrize("history", [3, 10_000])
@@ -127,7 +127,7 @@ def test_an_outdated_run_on_a_partial_copy_does_not_replace_the_read_barrier(tmp
 
         def body(t):
             if t["a"] == 1:
-                meanwhile(d.set, "a", 0)
+                write_concurrently(d.set, "a", 0)
                 other.close()
                 wait_until(lambda: node.status().leader is None, "the majority is lost")
             return t["b"]
@@ -165,8 +165,8 @@ def test_a_removal_is_noticed_if_the_history_had_only_a_part_of_its_revision(rep
 
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["a"] == 1
-        meanwhile(d.set, "a", 0)
-        with mock.patch.object(history, "changes_after", partial(meanwhile, while_it_adds_pieces)):
+        write_concurrently(d.set, "a", 0)
+        with mock.patch.object(history, "changes_after", partial(write_concurrently, while_it_adds_pieces)):
             assert "absent" not in t
         t.get("c")
 
@@ -200,7 +200,7 @@ def test_a_write_that_changes_nothing_is_not_blamed_for_a_conflict(dict_of_modul
         t["b"] = t["a"], t.get("absent")
         write(d)
         if t["a"] < 2:
-            meanwhile(d.increment, "a")
+            write_concurrently(d.increment, "a")
 
     for write in HARMLESS.values():
         d["a"] = 0
@@ -216,7 +216,7 @@ def test_a_partial_copy_notices_removals_after_many_reads(tmp_path, others):
         d.update(a1=1, a2=2)
         with pytest.raises(TransactionConflict, match="'a1' changed"), d.transaction() as t:
             assert t["a1"] and not any(t.get(f"a/{number}") for number in range(2 * FEW_KEYS))
-            meanwhile(d.delete_many, ["a1", "a2"])
+            write_concurrently(d.delete_many, ["a1", "a2"])
             d.update({f"c/{number}": 0 for number in range(others)})
             t.get("a2")
 
@@ -255,6 +255,6 @@ def test_a_scan_of_all_keys_that_shows_an_unfinished_entry_must_fit_the_earlier_
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["a"] == 1
         settled = machine.settled
-        meanwhile(d.update, {"a": 2, "b": 2})
+        write_concurrently(d.update, {"a": 2, "b": 2})
         with mock.patch.object(Keyspace, "pairs", return_value=(settled, [*machine.items.items()])):
             t.scan()

@@ -12,7 +12,7 @@ from replidict.api.transact import LOSSES
 from replidict.calls.turns import LOCK_TTL, Line, Turns
 from replidict.local_copy.waiting import ThreadWaiter
 from replidict.testing import simulate
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -23,7 +23,7 @@ async def take_a_turn(d, read, seconds, timeout):
     async def body(t):
         runs.append(read(t))
         t["result"] = 1
-        await (meanwhile(d.increment, "p/a") if len(runs) <= LOSSES else asyncio.sleep(seconds))
+        await (write_concurrently(d.increment, "p/a") if len(runs) <= LOSSES else asyncio.sleep(seconds))
 
     await d.transact(body, timeout=timeout)
 
@@ -113,10 +113,10 @@ def test_a_call_that_loses_in_its_turn_does_not_deadlock():
         async def first(t):
             runs.append((t.increment("a"), t.increment("b")))
             if len(runs) <= LOSSES:
-                await meanwhile(d.update, {"a": 0, "b": 0})
+                await write_concurrently(d.update, {"a": 0, "b": 0})
             elif len(runs) == LOSSES + 1:
                 await asyncio.sleep(3)  # the others line up
-                runs.append(meanwhile(d.set, "a", 0))
+                runs.append(write_concurrently(d.set, "a", 0))
                 await asyncio.sleep(0)  # that write is sent before the commit, but is not applied yet
 
         if node == 0:

@@ -14,7 +14,7 @@ import pytest
 
 from replidict import EncodingError, LostChangeWarning, ReplicatedDict, ReplidictError
 from tests.support.clusters import QUICK, alone
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 
 
@@ -224,7 +224,7 @@ def run_twice(d, function, order):
         function(t, order)
         t["seen"] = t["takings"]
         if not t["seen"]:
-            meanwhile(d.set, "takings", 1)
+            write_concurrently(d.set, "takings", 1)
 
     d.transact(body, writeback=True)
 

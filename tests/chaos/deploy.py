@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from replidict import NotCommitted, OutcomeUnknown, ReplicatedDict
 from tests.support.clusters import free_addresses
-from tests.support.serving import Serve, all_closed, is_ready
+from tests.support.serving import Serve, killed_at_exit, wait_until_ready
 
 NODES = 3
 KINDS = ("start then stop", "stop then start", "same address")
@@ -65,7 +65,7 @@ class Fleet:
             process.start()
             self.nodes.append(Node(process, address, f"http://{http}"))
         for node in self.nodes[-len(addresses) :]:
-            is_ready(node.url)
+            wait_until_ready(node.url)
 
     def stop_oldest(self) -> str:
         """Stop a node as a platform does, and return its address."""
@@ -120,6 +120,6 @@ def run(root: Path, rounds: int, stall: float) -> dict[str, Any]:
     found = {}
     for kind in KINDS:
         (root / kind).mkdir()
-        with all_closed(started := []):
+        with killed_at_exit(started := []):
             found[kind] = deploy(Fleet(root / kind, started), kind, rounds)
     return {**found, "violations": [each for kind in KINDS for each in violations(kind, found[kind], stall)]}

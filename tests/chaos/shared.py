@@ -29,7 +29,7 @@ from tests.chaos.loops import Busyness, Loops
 from tests.chaos.work import END, FORK, Journals, read
 from tests.support.clusters import QUICK, wait_until
 from tests.support.processes import ROOT
-from tests.support.share import is_alive, is_free, kill_node, node_processes
+from tests.support.share import is_alive, kill_node, left_nothing_behind, node_processes
 
 TIMEOUT = 60.0
 """Timeout in seconds for steps that are quick unless the machine is busy."""
@@ -127,7 +127,7 @@ class Programs:
         wait_until(lambda: bool(node_processes(self.path)), "the node runs again", TIMEOUT)
         self._end(self.alive(), how)
         since = time.monotonic()
-        wait_until(lambda: is_free(self.path), "nothing is left", TIMEOUT)
+        wait_until(lambda: left_nothing_behind(self.path), "nothing is left", TIMEOUT)
         return since, time.monotonic()
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ from replidict import Options, ReplicatedDict, ReplidictError
 from tests.support.clusters import Dict
 from tests.support.every_call import PREFIXES
 from tests.support.processes import own_addresses
-from tests.support.share import running
+from tests.support.share import node_pid
 from tests.support.wire import SECRET
 
 TIMEOUT = 60.0
@@ -158,7 +158,7 @@ def run(root: Path, seconds: float = 600.0, pause: float = 1.0) -> dict[str, Any
                 for name, program in programs.items():
                     samples[name, "objects"].append(program.do_round())
                 pids = {name: program.process.pid for name, program in programs.items()}
-                for name, pid in (pids | {"shared node": running(root / "node2")}).items():
+                for name, pid in (pids | {"shared node": node_pid(root / "node2")}).items():
                     for figure, value in _figures_of(pid).items():
                         samples[name, figure].append(value)
                 for folder in "node0", "node1", "node2", "archive":

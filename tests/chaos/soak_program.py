@@ -14,7 +14,7 @@ from replidict.fsm import digest
 from replidict.local_copy import statistics
 from replidict.node import backups, deadline_history
 from replidict.storage.archive import upload
-from tests.support.every_call import USES, administration, blocking
+from tests.support.every_call import USES, administration, run_without_loop
 
 
 def main(how: dict, first: int, cycle: float) -> None:
@@ -44,7 +44,7 @@ def main(how: dict, first: int, cycle: float) -> None:
                 if turn % 2:
                     loop.run(use(d.aio, next(numbers)))
                 else:
-                    blocking(use(d, next(numbers)))
+                    run_without_loop(use(d, next(numbers)))
             d.set(f"a/expiring/{next(numbers)}", bytes(20_000), ttl=1, fence=held)
             registration.update([turn, bytes(5000)])
             while watch.next(0):

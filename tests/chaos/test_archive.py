@@ -16,7 +16,7 @@ import pytest
 from replidict import ReplicatedDict, ReplidictError
 from tests.support.archives import s3_server
 from tests.support.clusters import free_addresses, wait_until
-from tests.support.serving import Serve, all_closed, code, run, status
+from tests.support.serving import Serve, http_status, killed_at_exit, run, status
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")]
 
@@ -52,7 +52,7 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
             )
             for n in range(machines)
         ]
-        ends.enter_context(all_closed(nodes))
+        ends.enter_context(killed_at_exit(nodes))
         for node in nodes:
             node.start()
         d = ends.enter_context(ReplicatedDict.connect(raft, timeout=60))
@@ -75,7 +75,9 @@ def test_all_machines_are_lost(tmp_path, kind, machines):
         wait_until(lambda: len(acknowledged) > 50, "there is load")
         d.transfer_leadership(next(address for address in raft if address != d.status().leader))
         safe = len(acknowledged)
-        assert code(f"http://{addresses[3]}/kv/absent") == 404  # a linearizable read, so that node has these writes
+        assert (
+            http_status(f"http://{addresses[3]}/kv/absent") == 404
+        )  # a linearizable read, so that node has these writes
         since = time.monotonic()
         wait_until(has_moved_on, "the lag is shorter than the age of these writes")
         for node in nodes:

@@ -29,7 +29,7 @@ from tests.chaos.account import Account, distribution
 from tests.chaos.loops import Loops
 from tests.support.clusters import credentials, wait_until
 from tests.support.processes import ROOT, is_idle, own_addresses
-from tests.support.share import is_alive, is_free, kill_node, node_processes
+from tests.support.share import is_alive, kill_node, left_nothing_behind, node_processes
 
 TIMEOUT = 60.0
 """Timeout in seconds for steps that are quick unless the machine is busy."""
@@ -114,7 +114,7 @@ class HostOfWorkers:
         left = [] if status in (0, -how) else [f"host {self.number} ended with status {status}"]
         left += [f"process {pid} of host {self.number} is left" for pid in self.pids if is_alive(pid)]
         try:
-            wait_until(lambda: is_free(self.path), "nothing is left", GONE_WITHIN)
+            wait_until(lambda: left_nothing_behind(self.path), "nothing is left", GONE_WITHIN)
         except AssertionError:
             left.append(f"{self.path}: a node process, a lock or a socket is left; {node_processes(self.path)}")
         return left

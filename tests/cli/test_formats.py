@@ -26,7 +26,7 @@ from replidict.cli.formats.tagged import to_tagged
 from replidict.cli.import_file import Checked
 from replidict.fsm.values.codec import decode, encode
 from replidict.messages import client_messages as msg
-from tests.support.values import keys, same, values
+from tests.support.values import exactly_equal, keys, values
 
 LIMITS = msg.LimitsAnswer(1, 1000, 10_000)
 
@@ -50,7 +50,7 @@ def test_every_value_has_a_line(value: Any) -> None:
     """Every value is written as one line of printable ASCII, and read back with the same types."""
     line = json.dumps(to_tagged(value), allow_nan=False)
     assert line.isascii() and line.isprintable()
-    assert same(from_line(line), value)
+    assert exactly_equal(from_line(line), value)
 
 
 def test_json_values_are_written_without_tags() -> None:
@@ -70,7 +70,7 @@ def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float 
     """Keys and values of all types come back, in the same order and with their ttl."""
     lines = [line_of(msg.EncodedEntry(encode(key), encode(value), ttl)) for key, (value, ttl) in entries.items()]
     found = read("\n".join([json.dumps(BEGIN), *lines, json.dumps(END)]).encode())
-    assert same(found, [(key, value, ttl) for key, (value, ttl) in entries.items()])
+    assert exactly_equal(found, [(key, value, ttl) for key, (value, ttl) in entries.items()])
 
 
 SETTINGS = '{\n "title": "Grüße",\n "smtp": {"port": 25},\n "big": 9007199254740993\n}\n'
@@ -106,7 +106,7 @@ def test_many_objects_take_linear_time() -> None:
 
 def test_values_that_json_has_no_name_for() -> None:
     """`import` reads NaN and infinity as Python writes them in JSON, and the dates and floats of TOML."""
-    assert same(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
+    assert exactly_equal(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
     assert read(b"a = inf\nb = 2026-12-24") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
     assert read(b"a = 1_000.0e20\nb = 1e23") == [("a", 1e23, None), ("b", 1e23, None)]
 
@@ -359,7 +359,7 @@ def test_another_format_is_refused_by_name(name, text, why):
 )
 def test_toml_and_json_under_any_name(name, text, expected):
     """A file that is not ambiguous needs neither the right suffix nor `--format`."""
-    assert same(read_dict(text, name), expected)
+    assert exactly_equal(read_dict(text, name), expected)
 
 
 # -- etcd and Consul ---------------------------------------------------------------------------------------------------

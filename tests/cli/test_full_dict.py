@@ -14,7 +14,7 @@ from replidict import Options
 from replidict.cli.main import main
 from replidict.http import server
 from tests.support.clusters import Dict, free_addresses
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.http import assert_problem, client_of
 
 
@@ -30,7 +30,7 @@ def test_the_command(full: Dict) -> None:
     """On a full dict, `set` and `import` exit with status 5, as on a full disk, and `status` shows the size."""
     for done in (run(full, "set", "b", "1"), run(full, "import", "-", given=json.dumps({"b": 1}).encode())):
         assert (done.exit_code, "the dict is full" in done.stderr) == (5, True), done.output
-    assert " 9.8 KiB of at most 10.0 KiB (98%)\n" in out(full, "status")
+    assert " 9.8 KiB of at most 10.0 KiB (98%)\n" in stdout_of(full, "status")
 
 
 def test_http(full: Dict) -> None:

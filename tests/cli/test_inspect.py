@@ -24,8 +24,8 @@ from replidict.fsm.key_range import KeyRange
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import cluster, wait_until
-from tests.support.command import inspect, on_disk, torn_in_the_middle, with_members
-from tests.support.storage import WAL, Rig, flip, image, put, written
+from tests.support.command import append_configurations, directory_state, directory_with_torn_wal, inspect
+from tests.support.storage import WAL, Rig, copy_node_files, current_wal_bytes, flip_bit, put
 
 FOUNDERS = ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000")
 
@@ -38,7 +38,7 @@ def killed(tmp_path: Path) -> Iterator[Path]:
     rig.perform(put("hello", "distributed"), put("k", 1), term=2)
     rig.append(put("k", 2), term=3)
     rig.store.commit()
-    yield image(tmp_path / "n", tmp_path / "killed")
+    yield copy_node_files(tmp_path / "n", tmp_path / "killed")
     rig.close()
 
 
@@ -55,11 +55,11 @@ def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
     if how == "closed, read-only":
         for each in (*path.iterdir(), path):
             each.chmod(0o500)
-    before = on_disk(path)
+    before = directory_state(path)
     for options in ([], ["--json", "-n", "9"]):
         done = inspect(path, *options)
         assert done.exit_code == 0, done.output
-    assert on_disk(path) == before
+    assert directory_state(path) == before
     path.chmod(0o700)
 
 
@@ -103,7 +103,7 @@ def test_it_shows_what_is_there(killed: Path) -> None:
 def test_a_changed_membership(killed: Path) -> None:
     """`inspect` shows the members of the last configuration in the log, which is in force even before it is
     committed."""
-    with_members(killed, cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"]))
+    append_configurations(killed, cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"]))
     done = json.loads(inspect(killed, "--json").output)
     assert (done["voters"], done["learners"]) == (list(FOUNDERS[:2]), ["10.0.0.9:7000"])
 
@@ -178,10 +178,10 @@ def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> Non
     """Whichever bit is flipped, `inspect` reports "ok" only if a node can open the file. There is never a traceback."""
     rng = random.Random(name)
     content = (killed / name).read_bytes()
-    size = len(written(content) if name == WAL else content)
+    size = len(current_wal_bytes(content) if name == WAL else content)
     for _ in range(60):
         copy = Path(shutil.copytree(killed, tmp_path / "copy", dirs_exist_ok=True))
-        flip(copy / name, rng.randrange(size), rng.randrange(8))
+        flip_bit(copy / name, rng.randrange(size), rng.randrange(8))
         done = inspect(copy)
         assert done.exit_code in (0, 5), done.exception
         if done.exit_code == 0:
@@ -193,7 +193,7 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
     `inspect` refuses the file, as a node does, and doesn't call it damaged."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
         db.execute("PRAGMA user_version = 99")
-        raised = image(killed, killed.parent / "raised")
+        raised = copy_node_files(killed, killed.parent / "raised")
     done = inspect(raised)
     assert done.exit_code == 5 and "a newer release of replidict wrote it" in done.output
     assert "damaged" not in done.output.lower()
@@ -261,7 +261,7 @@ def test_other_entries_are_described() -> None:
 def test_what_ran_without_syncs_is_judged_so(tmp_path: Path, opened: Literal["fsync", "process"]) -> None:
     """After a run with durability="process", a damaged frame in the write-ahead log counts as the end of that log, not
     as damage. `inspect` agrees with the node, which opens with either durability and has the earlier writes."""
-    torn = torn_in_the_middle(tmp_path / "n", "process")
+    torn = directory_with_torn_wal(tmp_path / "n", "process")
     done = json.loads(inspect(torn, "--json").output)
     assert done["damage"] is None and 5 < done["last_index"] < 41
     with ReplicatedDict[str, int](torn, options=Options(durability=opened)) as d:
@@ -276,7 +276,7 @@ def test_what_ran_with_syncs_is_judged_so(tmp_path: Path, later: Literal["fsync"
         d["k"] = 1
     with ReplicatedDict[str, int](tmp_path / "n", options=Options(durability="fsync")) as d:
         d["k"] = 2
-    torn = torn_in_the_middle(tmp_path / "n", later)
+    torn = directory_with_torn_wal(tmp_path / "n", later)
     done = inspect(torn)
     if later == "process":
         assert done.exit_code == 0

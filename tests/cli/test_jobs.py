@@ -12,7 +12,7 @@ import pytest
 from replidict import ReplicatedDict
 from replidict.cli.formats.exports import BEGIN, END
 from tests.support.clusters import cluster
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 
 
 @pytest.fixture
@@ -30,13 +30,13 @@ def node(tmp_path):
 def test_jobs_are_listed_retried_and_cancelled(node):
     """`jobs` lists, retries and cancels the jobs of a queue. A job's error is escaped, so it stays on one line and
     can't control the terminal. Wrong job numbers and queue names are reported."""
-    lines = out(node, "jobs", "q/").splitlines()
+    lines = stdout_of(node, "jobs", "q/").splitlines()
     assert [line.split()[:2] for line in lines[1:]] == [["1", "failed"], ["2", "waiting"], ["3", "delayed"]]
     assert all(line.isprintable() for line in lines)
-    listed = json.loads(out(node, "jobs", "q/", "--state", "failed", "--json"))
+    listed = json.loads(stdout_of(node, "jobs", "q/", "--state", "failed", "--json"))
     assert listed == {"jobs": [node.queue("q/").scan("failed")[0]._asdict()]}
-    assert out(node, "jobs", "q/", "--retry", "1") == "job 1 of 'q/' is waiting again\n"
-    assert json.loads(out(node, "jobs", "q/", "--cancel", "3", "--json")) == {"done": True}
+    assert stdout_of(node, "jobs", "q/", "--retry", "1") == "job 1 of 'q/' is waiting again\n"
+    assert json.loads(stdout_of(node, "jobs", "q/", "--cancel", "3", "--json")) == {"done": True}
     assert node.queue("q/").counts() == (2, 0, 0, 0)
 
     # Job 1 is no longer failed, and job 3 is gone.
@@ -52,9 +52,9 @@ def test_jobs_are_listed_retried_and_cancelled(node):
 
 def test_without_a_prefix_the_queues_are_listed(node):
     """Without a prefix, `jobs` lists the queues with their counts. Options that act on a job are then a usage error."""
-    assert out(node, "jobs").splitlines()[1].split() == ["q/", "1", "1", "0", "1"]
+    assert stdout_of(node, "jobs").splitlines()[1].split() == ["q/", "1", "1", "0", "1"]
     counts = {"prefix": "q/", "waiting": 1, "delayed": 1, "running": 0, "failed": 1}
-    assert json.loads(out(node, "jobs", "--json")) == {"queues": [counts]}
+    assert json.loads(stdout_of(node, "jobs", "--json")) == {"queues": [counts]}
     assert run(node, "jobs", "--cancel", "0").exit_code == 2
 
 
@@ -62,7 +62,7 @@ def test_times_are_shown_in_the_zone_of_their_schedule(node):
     """`jobs` shows a schedule's next run in the schedule's time zone, whether that is a name or an offset."""
     for zone in ("Asia/Tokyo", timezone(timedelta(hours=9))):
         node.queue("q/").schedule("digest", 1, cron="0 3 * * *", timezone=zone).close()
-        assert out(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
+        assert stdout_of(node, "jobs", "q/").endswith("T03:00:00+09:00\n")
 
 
 def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
@@ -73,13 +73,13 @@ def test_schedules_are_listed_and_survive_an_export(node, tmp_path):
     jobs.schedule(name, "job", every=9_000_000_000).close()
     node["q/.schedules/not a record"] = "text"
     expected = [{"name": name, "when": "every 9000000000 s", "last": None, "next": "2255-03-14T16:00:00+00:00"}]
-    lines = out(node, "jobs", "q/").splitlines()
+    lines = stdout_of(node, "jobs", "q/").splitlines()
     assert lines[-2].split() == ["SCHEDULE", "WHEN", "LAST", "NEXT"] and lines[-1].endswith(expected[0]["next"])
     assert all(line.isprintable() for line in lines)
     with cluster(tmp_path / "other", 1, timeout=30) as (other,):
-        out(other, "import", "-", given=run(node, "export").stdout_bytes)
+        stdout_of(other, "import", "-", given=run(node, "export").stdout_bytes)
         for each in (node, other):
-            listed = json.loads(out(each, "jobs", "q/", "--json"))
+            listed = json.loads(stdout_of(each, "jobs", "q/", "--json"))
             assert (len(listed["jobs"]), listed["schedules"]) == (3, expected)
 
 
@@ -96,8 +96,10 @@ def test_schedules_and_a_custom_codec(tmp_path, codec, when):
     and a record that can't be decoded doesn't hide the others."""
 
     def listed(node):
-        assert out(node, "jobs", "q/").splitlines()[-1].startswith("tick")
-        return [(each["name"], each["when"]) for each in json.loads(out(node, "jobs", "q/", "--json"))["schedules"]]
+        assert stdout_of(node, "jobs", "q/").splitlines()[-1].startswith("tick")
+        return [
+            (each["name"], each["when"]) for each in json.loads(stdout_of(node, "jobs", "q/", "--json"))["schedules"]
+        ]
 
     with cluster(tmp_path, 1, codec=codec, timeout=30) as (node,):
         node.queue("q/").schedule("tick", 1, every=60).close()
@@ -123,7 +125,7 @@ def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
     assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401
     with cluster(tmp_path / "other", 1, timeout=30) as (other,):
         for _ in range(2):
-            out(other, "import", "-", "--prefix", "x/", given=exported)
+            stdout_of(other, "import", "-", "--prefix", "x/", given=exported)
             assert other.queue("x/q/").scan() == expected
 
         # The name "v" still belongs to job 3. The failed job's name "u" is free, so it gets a new job.

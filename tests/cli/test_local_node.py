@@ -12,7 +12,7 @@ from replidict.node.lifecycle import opening
 from replidict.storage import last_run
 from replidict.storage.directory import Directory, InUseError, level_of
 from tests.support.clusters import free_addresses
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.wire import SECRET
 
 
@@ -30,12 +30,12 @@ def test_commands_reach_a_shared_node_without_an_address(tmp_path, caplog):
     url = f"replidict://{tmp_path}/d?prefix=shop/&max_bytes=1MiB"
     with ReplicatedDict(tmp_path / "d", share=True, options=Options(durability="process")) as d:
         d.queue("mail/").put("welcome")
-        out(url, "set", "k", "v")
+        stdout_of(url, "set", "k", "v")
         assert d.get("k", linearizable=True) == "v"
-        assert "welcome" in out(url, "jobs", "mail/")
-        assert "10.0 MiB" in out(url, "quota", "set", "mail/", "10MiB")
-        assert "2 keys" in out(url, "backup", tmp_path / "backup")
-        assert json.loads(out(url, "clients", "--json"))["clients"][0]["writes"] == 1
+        assert "welcome" in stdout_of(url, "jobs", "mail/")
+        assert "10.0 MiB" in stdout_of(url, "quota", "set", "mail/", "10MiB")
+        assert "2 keys" in stdout_of(url, "backup", tmp_path / "backup")
+        assert json.loads(stdout_of(url, "clients", "--json"))["clients"][0]["writes"] == 1
         reverted = run(url, "revert", url, "--at", "1")
         assert "1 deleted" in reverted.stdout and "REPLIDICT_NODE" not in reverted.stderr
     assert "runs with" not in caplog.text
@@ -45,7 +45,7 @@ def test_a_stopped_node_runs_only_for_the_command(stopped, monkeypatch):
     """A command can write to a dict that nobody has open. The dict keeps its feature level, so that a rollback stays
     possible."""
     monkeypatch.chdir(stopped.parent)
-    out("d", "set", "k", "new")
+    stdout_of("d", "set", "k", "new")
     assert level_of(stopped) == 6
     with ReplicatedDict(stopped) as d:
         assert d["k"] == "new"
@@ -106,7 +106,7 @@ def test_a_stopped_node_keeps_the_limits_of_its_program(tmp_path, monkeypatch):
     monkeypatch.setattr("replidict.node.lifecycle.node_runner.boot_id", lambda: None)
     with ReplicatedDict(path, options=Options(max_dict_bytes=100_000, max_value_bytes=5 << 20, snapshot_retain=0)) as d:
         d["k"] = "v"
-    out(f"replidict://{path}?max_dict_bytes=10MB", "set", "large", given=b"x" * (9 << 19))
+    stdout_of(f"replidict://{path}?max_dict_bytes=10MB", "set", "large", given=b"x" * (9 << 19))
     assert "is full" in run(str(path), "set", "more", "x" * 1000).stderr
     assert not list(path.glob("snapshots/*")) + list(path.glob("history/*"))
 
@@ -133,7 +133,7 @@ def test_a_program_converts_the_values_of_its_codec(tmp_path):
     because the node process doesn't have the codec."""
     with ReplicatedDict(tmp_path / "d", share=True, codec=_Reversed()) as d:
         d["k"] = "value"
-        assert out(str(tmp_path / "d"), "get", "k").strip() == "value"
+        assert stdout_of(str(tmp_path / "d"), "get", "k").strip() == "value"
 
 
 @pytest.mark.parametrize("share", [True, False])
@@ -149,7 +149,7 @@ def test_a_member_is_reached_by_its_directory_or_url(tmp_path, share):
         assert run(path, "keys").exit_code == (0 if share else 7)
         assert "may not write" in run(path, "set", "k", "v", REPLIDICT_TOKEN=token).stderr
         for url in (f"replidict://{path}?address={address}", f"replidict://?connect={address}"):
-            out(f"{url}&secret_file={secret}", "set", "k", "v", REPLIDICT_TOKEN=token)
+            stdout_of(f"{url}&secret_file={secret}", "set", "k", "v", REPLIDICT_TOKEN=token)
 
     # When the member has stopped, the command fails, even if another node has taken its address.
     assert run(path, "keys").exit_code == 6
@@ -195,7 +195,7 @@ def test_revert_notices_that_the_directory_has_another_dict(stopped, tmp_path):
 def test_a_url_may_have_a_relative_directory(stopped, monkeypatch, url):
     """`--node` accepts a `replidict:` URL with a relative path, as the adapters do."""
     monkeypatch.chdir(stopped.parent)
-    assert out(url, "get", "k").strip() == "v"
+    assert stdout_of(url, "get", "k").strip() == "v"
 
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")
@@ -226,7 +226,7 @@ def test_a_command_never_runs_without_the_credentials_in_its_url(tmp_path, rest)
 @pytest.mark.parametrize("archive", ["gcs://bucket/dict?token=anon", "s3://bucket/token=x/"])
 def test_a_command_takes_a_url_whose_archive_has_a_token(stopped, archive):
     """A command accepts a URL whose `archive=` value has a token that belongs to the archive."""
-    assert out(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
+    assert stdout_of(f"replidict://{stopped}?archive={archive}", "get", "k").strip() == "v"
 
 
 @pytest.mark.filterwarnings("default:.*replidict's URL")

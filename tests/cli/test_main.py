@@ -28,7 +28,7 @@ from replidict.errors import (
 from replidict.security import security_for
 from replidict.testing import Cluster
 from tests.support.clusters import free_addresses
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.serving import COMMAND, environment
 
 
@@ -163,8 +163,8 @@ def test_one_key_is_singular(tmp_path: Path) -> None:
     with Cluster(1) as cluster:
         d = cluster[0]
         d["a"] = 1
-        assert " 1 key, revision 1" in out(d, "status")
-        assert " 1 key, revision 1" in out(d, "backup", tmp_path / "backup")
+        assert " 1 key, revision 1" in stdout_of(d, "status")
+        assert " 1 key, revision 1" in stdout_of(d, "backup", tmp_path / "backup")
         assert " 1 key: " in repr(d)
 
 

@@ -52,10 +52,10 @@ from tests.support.clusters import (
     wire_of,
     without_a_quorum,
 )
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.platforms import needs_full_device
 from tests.support.serving import COMMAND, environment
-from tests.support.values import same, values
+from tests.support.values import exactly_equal, values
 from tests.support.wire import SECRET, Certificates
 
 pytestmark = pytest.mark.slow
@@ -101,7 +101,7 @@ def test_literals() -> None:
 def test_what_is_printed_as_a_literal_can_be_given_again(value: Any) -> None:
     """`--literal` reads back what it prints, for every type, so a value can be copied through a shell."""
     assume(not re.search("UUID|nan", repr(value)))  # `repr` omits a UUID's `is_safe` and a NaN's bits
-    assert same(read(literal(value), True), value)
+    assert exactly_equal(read(literal(value), True), value)
 
 
 def test_what_can_not_be_printed() -> None:
@@ -150,14 +150,14 @@ def test_a_pipe_that_gives_nothing_changes_nothing(nodes: list[Dict]) -> None:
     assert refused.exit_code == 1 and "nothing came through the pipe" in refused.stderr
     assert nodes[0].get(KEY, linearizable=True) == "kept"
     with open(os.devnull, "rb") as nothing:
-        out(nodes[0], "set", KEY, given=nothing)
+        stdout_of(nodes[0], "set", KEY, given=nothing)
     assert nodes[0].get(KEY, linearizable=True) == ""
 
 
 def test_from_and_to_a_file(nodes: list[Dict]) -> None:
     """`set` stores standard input byte for byte, as text if it is UTF-8, and `get --raw` returns the same bytes."""
     for data in (b"", b"text\n", "Wörter".encode(), b"\xff\x00", os.urandom(300_000)):
-        out(nodes[0], "set", KEY, given=data)
+        stdout_of(nodes[0], "set", KEY, given=data)
         assert type(nodes[0][KEY]) is (bytes if b"\xff" in data else str)
         assert run(nodes[1], "get", KEY, "--raw").stdout_bytes == data
     for value in (5, "\ud800"):
@@ -183,7 +183,7 @@ def test_increment(nodes: list[Dict]) -> None:
     assert refused.exit_code == 1 and "'text' is not a number" in refused.stderr
     for by in ("many", "True"):
         assert run(nodes[0], "increment", "n", by).exit_code == 2
-    assert json.loads(out(nodes[0], "increment", "n", "0.5", "--json")) == {"value": 0.5}
+    assert json.loads(stdout_of(nodes[0], "increment", "n", "0.5", "--json")) == {"value": 0.5}
     assert nodes[0] == {"text": "5", "n": 0.5}
     done = run(nodes[0], "increment", "n", "inf", "--json")  # JSON can't represent the sum, but it is stored
     assert (done.exit_code, json.loads(done.stdout)["value"], nodes[0]["n"]) == (0, None, math.inf), done.output
@@ -197,7 +197,7 @@ def test_conditions(nodes: list[Dict]) -> None:
     assert done.exit_code == 1 and json.loads(done.stdout) == {"done": False} and "exists" in done.stderr
     assert run(d, "set", KEY, "second", "--if-revision", str(revision + 1)).exit_code == 1
     assert run(d, "set", KEY, "second", "--if-absent", "--ttl", "900").exit_code == 1
-    out(d, "set", KEY, "third", "--if-revision", str(revision), "--ttl", "900")
+    stdout_of(d, "set", KEY, "third", "--if-revision", str(revision), "--ttl", "900")
     assert d[KEY] == "third" and 800 < (d.ttl(KEY) or 0) <= 900.1
     for wrong in (["--if-absent", "--if-revision", "1"], ["--if-revision", "9" * 23], ["--ttl", "0"]):
         assert run(d, "set", KEY, "fourth", *wrong).exit_code == 2
@@ -210,7 +210,7 @@ def test_a_conditional_delete(nodes: list[Dict]) -> None:
     done = run(d, "delete", KEY, "--if-revision", str(revision + 1), "--json")
     assert done.exit_code == 1 and json.loads(done.stdout) == {"done": False} and "not at revision" in done.stderr
     assert run(d, "delete", "--prefix", KEY, "--if-revision", str(revision)).exit_code == 2 and KEY in d
-    out(d, "delete", KEY, "--if-revision", str(revision))
+    stdout_of(d, "delete", KEY, "--if-revision", str(revision))
     assert KEY not in d
 
 
@@ -220,10 +220,10 @@ def test_keys(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     nodes[0].update(dict.fromkeys(reversed(names), 1))
     for page in (7, 50, 1000):
         monkeypatch.setattr("replidict.messages.client_messages.PAGE_MAX", page)
-        assert out(nodes[1], "keys", f"{KEY}/").split() == names
-        assert out(nodes[1], "keys", f"{KEY}/", "--limit", "20").split() == names[:20]
-        assert out(nodes[1], "keys", f"{KEY}/", "--limit", "5", "--after", names[9]).split() == names[10:15]
-    assert out(nodes[1], "keys", f"{KEY}/", "--limit", "0") == ""
+        assert stdout_of(nodes[1], "keys", f"{KEY}/").split() == names
+        assert stdout_of(nodes[1], "keys", f"{KEY}/", "--limit", "20").split() == names[:20]
+        assert stdout_of(nodes[1], "keys", f"{KEY}/", "--limit", "5", "--after", names[9]).split() == names[10:15]
+    assert stdout_of(nodes[1], "keys", f"{KEY}/", "--limit", "0") == ""
     assert f"give {KEY}/" in run(nodes[1], "keys", f"{KEY}/*").stderr
     assert run(nodes[1], "keys", "nobody/").stderr == ""
 
@@ -232,9 +232,9 @@ def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -
     """`--node` and REPLIDICT_NODE accept several nodes. The first that can be reached is used, and errors name all."""
     down, also_down = free_addresses(2)
     down_and_up = f"{down}, {nodes[1].status().address}"
-    assert out(down_and_up, "set", KEY, "v") == ""
-    assert out(nodes[0], "get", KEY, "--node", down_and_up) == "v\n"
-    assert out(down_and_up, "backup", tmp_path / "nightly")
+    assert stdout_of(down_and_up, "set", KEY, "v") == ""
+    assert stdout_of(nodes[0], "get", KEY, "--node", down_and_up) == "v\n"
+    assert stdout_of(down_and_up, "backup", tmp_path / "nightly")
     refused = run(f"{down},{also_down}", "get", KEY)
     assert refused.exit_code == 6 and down in refused.stderr and also_down in refused.stderr
     assert "give only one address here" in run(nodes[0], "add", f"{down},{also_down}").stderr
@@ -328,8 +328,8 @@ def test_control_characters_stay_off_the_terminal(nodes: list[Dict]) -> None:
     value, but prints tabs and line ends as they are."""
     nodes[0][f"{KEY}{ESCAPES}\n"] = f"a{ESCAPES}"
     nodes[0]["plain"] = "two\n\tlines"
-    assert out(nodes[0], "keys").splitlines() == [repr(f"{KEY}{ESCAPES}\n"), "plain"]
-    assert out(nodes[0], "get", f"{KEY}{ESCAPES}\n") == f"a{ESCAPES}\n"
+    assert stdout_of(nodes[0], "keys").splitlines() == [repr(f"{KEY}{ESCAPES}\n"), "plain"]
+    assert stdout_of(nodes[0], "get", f"{KEY}{ESCAPES}\n") == f"a{ESCAPES}\n"
     assert run(nodes[0], "get", f"{KEY}{ESCAPES}\n", "--raw").stdout_bytes == f"a{ESCAPES}".encode()
     ours, theirs = pty.openpty()
     settings = environment({"REPLIDICT_NODE": str(nodes[0].status().address)})
@@ -350,12 +350,12 @@ def test_locks(nodes: list[Dict]) -> None:
     """`break-lock` needs the right token. Control characters in lock names don't reach the terminal."""
     lock = nodes[0].lock("two\nlines", info=ESCAPES)
     assert lock.acquire() and lock.held is not None
-    shown_to_people = out(nodes[0], "locks")
+    shown_to_people = stdout_of(nodes[0], "locks")
     assert shown_to_people.count("\n") == 2 and r"'two\nlines'" in shown_to_people and "\x1b" not in shown_to_people
-    (listed,) = json.loads(out(nodes[0], "locks", "--json"))["locks"]
+    (listed,) = json.loads(stdout_of(nodes[0], "locks", "--json"))["locks"]
     assert listed["token"] == lock.held.token
     assert run(nodes[0], "break-lock", "two\nlines", str(lock.held.token + 1)).exit_code == 1
-    out(nodes[0], "break-lock", "two\nlines", str(lock.held.token))
+    stdout_of(nodes[0], "break-lock", "two\nlines", str(lock.held.token))
     assert lock.held.lost.wait(60)
 
 
@@ -366,7 +366,7 @@ def test_members_names_a_link_that_was_slow(nodes: list[Dict], monkeypatch: pyte
     def is_named() -> bool:
         follower = next(node for node in nodes if not node.status().is_leader)
         line = f"{follower.status().address} or its link was slow 20 s ago: a message went unanswered for 1.5 s"
-        return line in out(follower, "members")
+        return line in stdout_of(follower, "members")
 
     wait_until(is_named, "the follower is named")
 
@@ -377,7 +377,7 @@ def test_a_node_removes_itself(tmp_path: Path) -> None:
     with cluster(tmp_path, timeout=30) as nodes:
         for node in (next(n for n in nodes if not n.status().is_leader), leader_of(nodes)):
             address = str(node.status().address)
-            assert out(address, "remove", address) == f"{address} is no longer a member.\n"
+            assert stdout_of(address, "remove", address) == f"{address} is no longer a member.\n"
         wait_until(lambda: [node.status().role for node in nodes].count("removed") == 2, "both have stopped")
         (survivor,) = (node for node in nodes if node.status().role != "removed")
         wait_until(lambda: [each.address for each in survivor.members()] == [survivor.status().address], "one is left")
@@ -394,25 +394,27 @@ def test_a_transfer_that_is_done_is_reported(nodes: list[Dict], monkeypatch: pyt
 
     monkeypatch.setattr(Client, "request", without_status)
     leader, other = sorted(nodes, key=lambda node: node is not leader_of(nodes))
-    assert out(leader, "transfer") == "Another voter leads now.\n"
-    assert json.loads(out(other, "transfer", address := str(leader.status().address), "--json"))["leader"] == address
+    assert stdout_of(leader, "transfer") == "Another voter leads now.\n"
+    assert (
+        json.loads(stdout_of(other, "transfer", address := str(leader.status().address), "--json"))["leader"] == address
+    )
 
 
 def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
     """With `--json`, commands that change the cluster report success and the result."""
     (new,) = free_addresses(1)
-    assert json.loads(out(nodes[0], "add", new, "--json")) == {"done": True, "address": new}
-    assert json.loads(out(nodes[0], "remove", new, "--json")) == {"done": True, "address": new}
+    assert json.loads(stdout_of(nodes[0], "add", new, "--json")) == {"done": True, "address": new}
+    assert json.loads(stdout_of(nodes[0], "remove", new, "--json")) == {"done": True, "address": new}
     to = next(str(n.status().address) for n in nodes if not n.status().is_leader)
-    assert json.loads(out(nodes[0], "transfer", to, "--json")) == {"done": True, "leader": to}
-    out(nodes[0], "backup", tmp_path / "b")
+    assert json.loads(stdout_of(nodes[0], "transfer", to, "--json")) == {"done": True, "leader": to}
+    stdout_of(nodes[0], "backup", tmp_path / "b")
     restored = tmp_path / "r"
-    output = json.loads(out("", "restore", tmp_path / "b", restored, "--address", new, "--json"))
+    output = json.loads(stdout_of("", "restore", tmp_path / "b", restored, "--address", new, "--json"))
     assert output == {"done": True, "path": str(restored), "address": new}
     with ReplicatedDict[str, Any](restored, address=new, timeout=30) as opened:
         opened.barrier()
-    output = json.loads(out("", "recover", restored, "--yes", "--json"))
-    who = json.loads(out("", "inspect", restored, "--json"))
+    output = json.loads(stdout_of("", "recover", restored, "--yes", "--json"))
+    who = json.loads(stdout_of("", "inspect", restored, "--json"))
     assert output == {
         "done": True, "path": str(restored), "certain": True, "address": new,
         "cluster_id": who["cluster_id"], "node_id": who["node_id"],
@@ -477,8 +479,8 @@ def test_a_wrong_or_missing_secret(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with ReplicatedDict[str, str](tmp_path / "n", address=address, secret=SECRET, timeout=30) as node:
         node["k"] = "v"
-        assert out(address, "get", "k", "--secret-file", tmp_path / "right") == "v\n"
-        assert out(address, "get", "k", REPLIDICT_SECRET_FILE=str(tmp_path / "right")) == "v\n"
+        assert stdout_of(address, "get", "k", "--secret-file", tmp_path / "right") == "v\n"
+        assert stdout_of(address, "get", "k", REPLIDICT_SECRET_FILE=str(tmp_path / "right")) == "v\n"
         assert run(address, "get", "k").exit_code == 7
         for name in ("wrong", "missing", "empty"):
             done = run(address, "get", "k", "--secret-file", tmp_path / name)
@@ -510,7 +512,7 @@ def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
     with ReplicatedDict[str, str](tmp_path / "n", address=address, tls=replace(named, names=["replidict.example"])):
         connect_twice.main([*given, "--cert-name", "replidict.example"], standalone_mode=False)
         assert run(address, "keys", *given[2:]).exit_code == 7
-        assert out(address, "keys", *given[2:], REPLIDICT_CERT_NAME="other.example replidict.example") == ""
+        assert stdout_of(address, "keys", *given[2:], REPLIDICT_CERT_NAME="other.example replidict.example") == ""
 
 
 def test_no_secret_is_an_option() -> None:
@@ -526,14 +528,14 @@ def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
     """`backup` writes a node's state to a local file that only this user can read, and `restore` creates a new cluster
     from it. `backup` never replaces a file. If it fails, it leaves nothing behind."""
     nodes[0][KEY] = os.urandom(1_000_000)
-    output = json.loads(out(nodes[0], "backup", tmp_path / "b", "--json"))
+    output = json.loads(stdout_of(nodes[0], "backup", tmp_path / "b", "--json"))
     assert output == {
         "path": str(tmp_path / "b"), "revision": nodes[0].revision, "keys": 1,
         "index": output["index"], "size": (tmp_path / "b").stat().st_size,
     }  # fmt: skip
     assert (tmp_path / "b").stat().st_mode & 0o077 == 0
     assert "never replaces" in run(nodes[0], "backup", tmp_path / "b").stderr
-    assert "first node" in out("", "restore", tmp_path / "b", tmp_path / "nodes" / "new")
+    assert "first node" in stdout_of("", "restore", tmp_path / "b", tmp_path / "nodes" / "new")
     with ReplicatedDict[str, Any](tmp_path / "nodes" / "new") as restored:
         assert restored.snapshot() == nodes[0].snapshot()
     for words in (["backup", "-"], ["restore", "-", str(tmp_path / "r")]):
@@ -613,7 +615,9 @@ def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
 def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """`bench` measures each operation with one connection and with several, and leaves no keys behind."""
     monkeypatch.setattr(command_cluster, "KEYS", 5)
-    output = json.loads(out(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json"))
+    output = json.loads(
+        stdout_of(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json")
+    )
     assert [(each["operation"], each["connections"]) for each in output["results"]] == [
         (name, count) for name in ("set", "get", "get --local") for count in (1, 3)
     ]

@@ -8,7 +8,7 @@ import pytest
 
 from replidict.options import parse_size
 from tests.support.clusters import cluster
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 
 
 @pytest.fixture
@@ -26,16 +26,16 @@ def test_sizes_are_read_as_people_type_them():
 def test_set_list_and_remove(node):
     """`quota set`, `list` and `remove` manage a quota, which limits writes while it is set. A size with a space needs
     no quotes, and control characters in a prefix are escaped."""
-    assert out(node, "quota", "set", "c/", "200", "MiB", "--evict").split()[-7:] == [
+    assert stdout_of(node, "quota", "set", "c/", "200", "MiB", "--evict").split()[-7:] == [
         "c/", "0", "bytes", "200.0", "MiB", "evict", "0",
     ]  # fmt: skip
     assert "--evict" in run(node, "quota", "set", "c/", "1k").stderr
     listed = {"prefix": "c/", "max_bytes": 1000, "evict": False, "used_bytes": 0, "evicted": 0}
-    assert json.loads(out(node, "quota", "list", "--json")) == {"quotas": [listed]}
+    assert json.loads(stdout_of(node, "quota", "list", "--json")) == {"quotas": [listed]}
     assert run(node, "set", "c/key", "x" * 1000).exit_code == 5
     assert [run(node, "quota", "remove", "c/").exit_code for _ in range(2)] == [0, 1]
     node.set_quota("\x1b[2J\n", 1)
-    assert r"\x1b[2J\n" in out(node, "quota", "list")
+    assert r"\x1b[2J\n" in stdout_of(node, "quota", "list")
 
 
 def test_mistakes_are_refused(node):
@@ -54,7 +54,7 @@ def test_mistakes_are_refused(node):
         done = run(node, "quota", "set", prefix, size, "--evict")
         assert done.exit_code == 2 and advice in done.stderr
     assert node.quotas() == ()
-    out(node, "quota", "set", "c/", "200B", "--evict")
+    stdout_of(node, "quota", "set", "c/", "200B", "--evict")
     assert not node  # the new quota has evicted the key
 
 
@@ -65,7 +65,7 @@ def test_import_and_remove_say_what_they_have_evicted(node, tmp_path, caplog):
     node.set_quota("c/in/", 3000)
     node.update(dict.fromkeys(["c/a", "c/b", "c/in/a", "c/in/b"], "x" * 1000))
     (file := tmp_path / "keys.json").write_text(json.dumps({"c/new": "x" * 1000}))
-    out(node, "import", str(file))
+    stdout_of(node, "import", str(file))
     assert "'c/' has evicted 1 of its keys during the import" in caplog.text
-    out(node, "quota", "remove", "c/in/")
+    stdout_of(node, "quota", "remove", "c/in/")
     assert "'c/' has evicted 2 of its keys during the removal" in caplog.text

@@ -23,13 +23,13 @@ from replidict.storage import offline, schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, SUPERSEDED
 from tests.support.clusters import cluster, free_addresses
-from tests.support.command import inspect, on_disk, recover, torn_in_the_middle, with_members
-from tests.support.storage import WAL, Failing, Rig, image, put, written
+from tests.support.command import append_configurations, directory_state, directory_with_torn_wal, inspect, recover
+from tests.support.storage import WAL, Failing, Rig, copy_node_files, current_wal_bytes, put
 
 
 def files_except_lock(path: Path) -> dict[str, Any]:
     """Return everything in a node's directory except the lock file, which `recover` creates if it is missing."""
-    return {name: found for name, found in on_disk(path).items() if not name.endswith("/lock")}
+    return {name: found for name, found in directory_state(path).items() if not name.endswith("/lock")}
 
 
 def identity(path: Path) -> schema.Identity:
@@ -48,7 +48,7 @@ def disks(tmp_path: Path, addresses: list[str]) -> list[Path]:
             rig.perform(put("k", 1), put("only here", number), term=1 + number)
         if number == 0:
             rig.put_many("many", 20)
-        image(tmp_path / f"n{number}", tmp_path / f"disk{number}")
+        copy_node_files(tmp_path / f"n{number}", tmp_path / f"disk{number}")
         rig.close()
     return [tmp_path / f"disk{number}" for number in range(3)]
 
@@ -184,7 +184,7 @@ def verdict(*disks: Path) -> str:
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
     """Given the disks of exactly half of the voters, `recover` says that no write is lost unless the members have
     changed since. The other half may have removed a stopped node, and continued without it."""
-    with_members(disks[1], cmd.Configuration(addresses[:2], []))
+    append_configurations(disks[1], cmd.Configuration(addresses[:2], []))
     assert verdict(disks[1], disks[2]) == verdict(disks[1]).replace("LOST", "or the members changed after")
     assert verdict(disks[1], disks[0]) == INTACT
     done = recover(disks[1], disks[2], answer="n\n")
@@ -195,7 +195,7 @@ def test_a_change_may_have_been_taken_back(disks: list[Path], addresses: list[st
     """If the last configuration may be uncommitted, `recover` says that no write is lost only if every majority of the
     previous configuration also includes one of the given disks."""
     more = free_addresses(2)
-    with_members(disks[1], cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []))
+    append_configurations(disks[1], cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []))
     assert verdict(disks[1], disks[2]) == "LOST"
     assert verdict(disks[1], disks[2], disks[0]) == INTACT
 
@@ -204,7 +204,7 @@ def test_a_disk_whose_address_was_taken_over(disks: list[Path], addresses: list[
     """The disk of a node that was removed does not count if another node has taken its address."""
     assert verdict(disks[1], disks[2]) == INTACT
     others = {addresses[2]: "0" * 32, addresses[1]: identity(disks[1]).node_id}
-    with_members(disks[1], cmd.Configuration(addresses, [], others))
+    append_configurations(disks[1], cmd.Configuration(addresses, [], others))
     assert verdict(disks[1], disks[2]) == "LOST"
     assert addresses[2] in recover(disks[1], disks[2], answer="n\n").output.partition("Missing here")[2]
 
@@ -224,7 +224,7 @@ def test_a_disk_that_was_not_synced(tmp_path: Path) -> None:
     with ReplicatedDict[str, int](path, address=address) as d:
         d["key 0"] = 0
     assert "none is lost" in recover(path, answer="n\n").output
-    torn = torn_in_the_middle(path, "process", address=address)
+    torn = directory_with_torn_wal(path, "process", address=address)
     done = recover(torn, "--yes")
     assert done.exit_code == 0 and "ran with durability='process'" in done.output and "LOST" in done.output
     with ReplicatedDict[str, int](torn, address=address) as founder:
@@ -254,7 +254,7 @@ def test_ctrl_c_at_the_question(disks: list[Path]) -> None:
 
 def test_a_disk_of_a_learner(disks: list[Path], addresses: list[str]) -> None:
     """The disk of a learner, or of a node that was removed, is accepted, but `recover` says that it was not a voter."""
-    with_members(disks[1], cmd.Configuration(addresses[::2], [addresses[1]]))
+    append_configurations(disks[1], cmd.Configuration(addresses[::2], [addresses[1]]))
     assert f"{disks[1]}: as far as this node knew, it was not a voter" in recover(disks[1], answer="n\n").output
 
 
@@ -310,7 +310,7 @@ def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, m
     refuses and changes nothing."""
     first, second = disks[1:]
     if other == "torn":
-        (second / WAL).write_bytes(written((second / WAL).read_bytes())[:-100])
+        (second / WAL).write_bytes(current_wal_bytes((second / WAL).read_bytes())[:-100])
     else:
         shutil.rmtree(second)
     if other == "a copy":

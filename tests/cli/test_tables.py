@@ -27,7 +27,7 @@ from replidict.cli.formats.source import InvalidFile, read_chunks
 from replidict.cli.formats.sqlite_tables import open_table, write_table
 from replidict.errors import ReplidictError
 from tests.support.clusters import free_addresses
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 
 CLEAN = 'sku,name,note\n007,Café,"mild, fresh"\nB,"12"" record","two\nlines"\nC,Mug,\n'
 ROWS = {
@@ -261,7 +261,7 @@ def test_a_csv_file_is_imported_whole_or_not_at_all(node):
 @pytest.mark.parametrize(("text", "words"), [("sku,name\na,Zoë €\n", ["--key=sku"]), ('[a]\nname = "Zoë €"\n', [])])
 def test_the_encoding_can_be_named(node, text, words, encoding):
     """`import --encoding` applies to CSV and TOML files alike. A byte order mark overrides it."""
-    out(node, "import", "-", "--encoding", "cp1252", *words, given=text.encode(encoding))
+    stdout_of(node, "import", "-", "--encoding", "cp1252", *words, given=text.encode(encoding))
     assert node.snapshot(linearizable=True) == {"a": {"name": "Zoë €"}}
 
 
@@ -276,7 +276,7 @@ def test_a_database_in_wal_mode_is_read_whole_and_its_folder_is_left_alone(node,
         os.mkdir("copy")
         for name in files:
             shutil.copy(name, "copy")
-    out(node, "import", "copy/shop.db", "--table", "t", "--key", "k")
+    stdout_of(node, "import", "copy/shop.db", "--table", "t", "--key", "k")
     assert node.snapshot(linearizable=True) == {"a": {"v": 1}}
     assert sorted(os.listdir("copy")) == files
 
@@ -308,8 +308,8 @@ def test_a_sqlite_table_keeps_its_types_and_its_names(node):
     run_sql(''' CREATE TABLE "a""; DROP TABLE b; --]" ("i""d" INT, "n]", twice AS (2 * "i""d"));
         INSERT INTO "a""; DROP TABLE b; --]" VALUES (1, '007'), (2, x'ff'), (3, NULL), (4, 1.5);
         CREATE VIEW one AS SELECT 1 AS id, 'x' AS name; ''')  # fmt: skip
-    out(node, "import", "shop.db", "--table", 'a"; DROP TABLE b; --]', "--key", 'i"d')
-    out(node, "import", "shop.db", "--table", "One", "--key", "ID", "--prefix", "user/")
+    stdout_of(node, "import", "shop.db", "--table", 'a"; DROP TABLE b; --]', "--key", 'i"d')
+    stdout_of(node, "import", "shop.db", "--table", "One", "--key", "ID", "--prefix", "user/")
     rows = {key: {"n]": value, "twice": 2 * key} for key, value in enumerate(["007", b"\xff", None, 1.5], 1)}
     assert node.snapshot(linearizable=True) == rows | {"user/1": {"name": "x"}}
 
@@ -344,8 +344,8 @@ def test_an_export_to_sqlite_has_what_the_lines_have(node, tmp_path):
     node.update({"1": {"price": 3}, 1: b"\xff", (1, "eu"): "007"})
     node.set("session", None, ttl=3600)
     node.queue("mail/").put("welcome", priority=2)
-    assert out(node, "export", "--sqlite", "all.db") == "all.db: 5 keys\n"
-    lines = [json.loads(line) for line in out(node, "export").splitlines()[1:-1]]
+    assert stdout_of(node, "export", "--sqlite", "all.db") == "all.db: 5 keys\n"
+    lines = [json.loads(line) for line in stdout_of(node, "export").splitlines()[1:-1]]
     with closing(sqlite3.connect("all.db")) as db:
         rows = db.execute(
             "SELECT key, key_is_json, value, ttl > 3000, json_extract(job, '$.priority') FROM entries"
@@ -355,7 +355,7 @@ def test_an_export_to_sqlite_has_what_the_lines_have(node, tmp_path):
         assert (bool(expires), priority) == ("ttl" in line, line.get("job", {}).get("priority"))
     assert "never replaces a file" in run(node, "export", "--sqlite", "all.db").stderr
     assert "can't be written" in run(node, "export", "--sqlite", "missing/all.db").stderr
-    assert out(node, "export", "nothing/", "--sqlite", "empty.db") == "empty.db: 0 keys\n"
+    assert stdout_of(node, "export", "nothing/", "--sqlite", "empty.db") == "empty.db: 0 keys\n"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["all.db", "empty.db"]
 
 
@@ -367,9 +367,9 @@ def test_an_export_to_sqlite_imports_again(node, words):
     node.set("session", None, ttl=3600)
     node.queue("mail/").put("welcome", priority=2)
     before = node.snapshot()
-    out(node, "export", "--sqlite", "shop.db")
+    stdout_of(node, "export", "--sqlite", "shop.db")
     with ReplicatedDict("other", address=free_addresses(1)[0], timeout=60) as other:
-        out(other, "import", "shop.db", *words)
+        stdout_of(other, "import", "shop.db", *words)
         assert [*other.snapshot(linearizable=True).items()] == [*before.items()]
         assert 3000 < other.ttl("session") <= 3601 and other.ttl("1") is None
         assert [job.priority for job in other.queue("mail/").scan()] == [2]

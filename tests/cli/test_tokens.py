@@ -20,9 +20,9 @@ from replidict.cli.options import connector
 from replidict.messages.client_messages import WatchRequest
 from replidict.token_keys import parse_token
 from tests.support.clusters import wait_until
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.serving import COMMAND, environment
-from tests.support.two_programs import HIDDEN, READABLE, node_and_token, of_others
+from tests.support.two_programs import HIDDEN, READABLE, node_and_token, protected_state
 from tests.support.wire import SECRET
 
 
@@ -108,7 +108,7 @@ def test_inside_and_outside_the_prefixes(both, tmp_path, name):
     (tmp_path / "settings.json").write_text(json.dumps({f"app/{number}": 0 for number in range(2001)} | {"last": 1}))
     (broken := node.lock("app/broken")).acquire()
     held = {"app": node.leader("app/lock").token, "other": node.leader("other/lock").token, "broken": broken.held.token}
-    before = of_others(node)
+    before = protected_state(node)
     size = len(node)
     for line in COMMANDS[name].refused:
         done = run(node, *shlex.split(f"{name} {line}".format(**held)), REPLIDICT_TOKEN=token)
@@ -117,7 +117,7 @@ def test_inside_and_outside_the_prefixes(both, tmp_path, name):
     for line in COMMANDS[name].allowed:
         done = run(node, *shlex.split(f"{name} {line}".format(**held)), REPLIDICT_TOKEN=token)
         assert done.exit_code == 0 and HIDDEN not in done.output, (line, done.output)
-    assert of_others(node) == before
+    assert protected_state(node) == before
 
 
 def test_listings_have_all_that_may_be_read(both):
@@ -143,14 +143,14 @@ def test_create_list_and_revoke(both, tmp_path):
     node, _ = both
     operator = {"REPLIDICT_SECRET": SECRET}
     create = ["token", "create", "ci", "--read", "", "--write", "ci/", "--write", "a b/", "--ttl", "7300"]
-    (tmp_path / "token").write_text(out(node, *create, **operator))
-    assert out(node, "get", "other/key", "--token-file", "token") == f"{HIDDEN}\n"
-    assert out(node, "token", "list", **operator).splitlines() == [
+    (tmp_path / "token").write_text(stdout_of(node, *create, **operator))
+    assert stdout_of(node, "get", "other/key", "--token-file", "token") == f"{HIDDEN}\n"
+    assert stdout_of(node, "token", "list", **operator).splitlines() == [
         "NAME  READ    WRITE       EXPIRES IN",
         "app   flags/  app/        -",
         "ci    ''      ci/ 'a b/'  2 hours",
     ]
-    listed = json.loads(out(node, "token", "list", "--json", **operator))["tokens"]
+    listed = json.loads(stdout_of(node, "token", "list", "--json", **operator))["tokens"]
     assert listed[0] == {"name": "app", "read": ["flags/"], "write": ["app/"], "ttl": None}
     taken = run(node, *create, **operator)
     assert (taken.exit_code, taken.stdout) == (2, "") and "already a token named 'ci'" in taken.stderr
@@ -184,7 +184,7 @@ def test_no_token_is_shown(both, tmp_path, caplog):
     node, _ = both
     caplog.set_level(logging.DEBUG)
     operator = {"REPLIDICT_SECRET": SECRET}
-    token = out(node, "token", "create", "ci", "--write", "ci/", **operator).strip()
+    token = stdout_of(node, "token", "create", "ci", "--write", "ci/", **operator).strip()
     wrong = token[:-1] + "01"[token[-1] == "0"]
     failed = [
         run(node, "get", "other/key", REPLIDICT_TOKEN=token),
@@ -195,7 +195,7 @@ def test_no_token_is_shown(both, tmp_path, caplog):
         run(node, "token", "revoke", token, **operator),
     ]
     assert [done.exit_code for done in failed] == [7, 7, 7, 7, 2, 2]
-    texts = [out(node, *line.split(), **operator) for line in ("export", "backup backup", "token revoke ci")]
+    texts = [stdout_of(node, *line.split(), **operator) for line in ("export", "backup backup", "token revoke ci")]
     for what in ("the token 'ci' was created", "refused: the token 'ci' may not read", "the token 'ci' was revoked"):
         wait_until(lambda what=what: what in caplog.text, f"the log has: {what}")
     secret = token[-64:-2]

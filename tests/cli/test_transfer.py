@@ -27,8 +27,8 @@ from replidict.node.serving import request_handler
 from replidict.transport import admission, handshake
 from replidict.version import LEVEL, OLDEST
 from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
-from tests.support.command import out, run
-from tests.support.values import same
+from tests.support.command import run, stdout_of
+from tests.support.values import exactly_equal
 
 
 @pytest.fixture
@@ -48,12 +48,12 @@ def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
     exported = run(node, "export").stdout_bytes
     assert exported.count(b"\n") == 7 and exported.replace(b"\n", b"").decode().isprintable()
     with cluster(tmp_path / "other", 1, timeout=30) as (other,):
-        assert out(other, "import", "-", given=exported) == "standard input: 5 keys, revision 1\n"
-        assert same(other.snapshot(), node.snapshot())
+        assert stdout_of(other, "import", "-", given=exported) == "standard input: 5 keys, revision 1\n"
+        assert exactly_equal(other.snapshot(), node.snapshot())
         assert 0 < (other.ttl("a/2") or 0) <= 501 and other.ttl("b") is None
         some = tmp_path / "some"
         some.write_bytes(run(node, "export", "a/").stdout_bytes)
-        assert json.loads(out(other, "import", some, "--prefix", "x/", "--json")) == {"keys": 2, "revision": 2}
+        assert json.loads(stdout_of(other, "import", some, "--prefix", "x/", "--json")) == {"keys": 2, "revision": 2}
         assert list(other)[5:] == ["x/a/2", "x/a/1"]
 
 
@@ -122,16 +122,16 @@ def test_the_name_or_the_option_decides_the_format(node, tmp_path):
     (file := tmp_path / "app.env").write_text("PYTHON=3.10\n")
     refused = run(node, "import", "-", given=file.read_bytes())
     assert refused.exit_code == 1 and "--format env" in refused.stderr and not node
-    out(node, "import", file)
-    out(node, "import", file, "--format", "toml", "--prefix", "toml/")
-    out(node, "import", "-", "--format", "env", "--prefix", "piped/", given=file.read_bytes())
+    stdout_of(node, "import", file)
+    stdout_of(node, "import", file, "--format", "toml", "--prefix", "toml/")
+    stdout_of(node, "import", "-", "--format", "env", "--prefix", "piped/", given=file.read_bytes())
     assert node == {"PYTHON": "3.10", "toml/PYTHON": 3.1, "piped/PYTHON": "3.10"}
 
 
 def test_a_ttl_of_any_size(node):
     """A ttl that is too large for SQLite, or for a float, is shortened like any other long ttl."""
     entries = [{"key": str(digits), "value": 1, "ttl": 10**digits} for digits in (20, 400)]
-    out(node, "import", "-", given="\n".join(map(json.dumps, [BEGIN, *entries, END])).encode())
+    stdout_of(node, "import", "-", given="\n".join(map(json.dumps, [BEGIN, *entries, END])).encode())
     assert node.ttl("20") > 1e9 and node.ttl("400") > 1e9
 
 
@@ -221,9 +221,11 @@ def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest
 def test_keys_with_their_values(node: Dict) -> None:
     """`keys --values` prints a key and its value on each line, with control characters escaped."""
     node.update({"b\n": "\x1b[2J", "a": {"x": (1,)}, 1: b"\xff"})
-    assert out(node, "keys", "--values") == "a\t{'x': (1,)}\n'b\\n'\t'\\x1b[2J'\n1\tb'\\xff'\n"
-    assert out(node, "keys", "--values", "--limit", "1", "--after", "a") == "'b\\n'\t'\\x1b[2J'\n"
-    assert json.loads(out(node, "keys", "--values", "--json", "a")) == {"entries": [{"key": "a", "value": {"x": [1]}}]}
+    assert stdout_of(node, "keys", "--values") == "a\t{'x': (1,)}\n'b\\n'\t'\\x1b[2J'\n1\tb'\\xff'\n"
+    assert stdout_of(node, "keys", "--values", "--limit", "1", "--after", "a") == "'b\\n'\t'\\x1b[2J'\n"
+    assert json.loads(stdout_of(node, "keys", "--values", "--json", "a")) == {
+        "entries": [{"key": "a", "value": {"x": [1]}}]
+    }
 
 
 def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,9 +246,9 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     may come from a variable that is not set."""
     node.update({"a/1": 1, "a/2": 2, "b": 3, 1: 4})
     revision = node.status().revision
-    assert out(node, "delete", "--prefix", "a/") == "2 keys removed\n"
+    assert stdout_of(node, "delete", "--prefix", "a/") == "2 keys removed\n"
     assert node == {"b": 3, 1: 4} and node.status().revision == revision + 1
-    assert json.loads(out(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
+    assert json.loads(stdout_of(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
     for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):
         assert run(node, "delete", *words).exit_code == 2
     assert len(node) == 2
@@ -259,4 +261,4 @@ def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, mon
     with cluster(tmp_path, 1) as (node,):
         refused = run(node, "export")
         assert refused.exit_code == 1 and f"runs replidict {OLDEST.version}, which can't do this" in refused.stderr
-        assert refused.stdout == "" == out(node, "keys")
+        assert refused.stdout == "" == stdout_of(node, "keys")

@@ -14,7 +14,7 @@ from replidict.cli.main import main
 from replidict.fsm.commands import Configuration
 from tests.support.archives import sftp_server
 from tests.support.clusters import QUICK, free_addresses, wait_until
-from tests.support.command import run_advice, with_members
+from tests.support.command import append_configurations, run_advice
 
 
 def run(*arguments, **environment):
@@ -220,7 +220,7 @@ def test_recover_needs_to_read_the_archive_if_writes_may_be_lost(tmp_path):
     where it is."""
     addresses = free_addresses(3)
     write(tmp_path / "d", tmp_path / "archive", addresses[0], k=1)
-    with_members(tmp_path / "d", Configuration(addresses, [], {}))
+    append_configurations(tmp_path / "d", Configuration(addresses, [], {}))
     moved = (tmp_path / "archive").rename(tmp_path / "moved")
     refused = run("recover", tmp_path / "d", "--yes")
     assert refused.exit_code == 5 and "in --archive" in refused.stderr

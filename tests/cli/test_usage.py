@@ -13,7 +13,7 @@ from replidict import DictFull, Options, ReplicatedDict
 from replidict.client import link
 from replidict.version import __version__
 from tests.support.clusters import cluster, free_addresses, wait_until
-from tests.support.command import out, run
+from tests.support.command import run, stdout_of
 from tests.support.serving import ROOT
 
 NEW = "the new secret, which is long enough"
@@ -24,13 +24,15 @@ def test_usage_shows_the_largest_prefixes_as_text(tmp_path):
     """`usage` lists the largest prefixes first, escapes control characters, and sums up the rows that don't fit. With
     `--json`, it lists every row."""
     with cluster(tmp_path, 1) as [node]:
-        assert json.loads(out(node, "usage", "--json")) == {"usage": []} and out(node, "usage").startswith("PREFIX")
+        assert json.loads(stdout_of(node, "usage", "--json")) == {"usage": []} and stdout_of(node, "usage").startswith(
+            "PREFIX"
+        )
         node.update({"\x1b[2J\n/1": bytes(90_000), "top": bytes(900)} | {f"{n}/key": 0 for n in range(100, 150)})
-        _, first, second, *_, last = out(node, "usage").splitlines()
+        _, first, second, *_, last = stdout_of(node, "usage").splitlines()
         assert first.split()[:5] == [r"'\x1b[2J\n/'", "1", "88.2", "KiB", "86%"] and second.startswith("'' ")
         assert last == "and 12 more, with 12 keys and 3.1 KiB: --json lists them all"
-        assert len(json.loads(out(node, "usage", "--json"))["usage"]) == 52
-        [row] = json.loads(out(node, "usage", "100/", "--json"))["usage"]
+        assert len(json.loads(stdout_of(node, "usage", "--json"))["usage"]) == 52
+        [row] = json.loads(stdout_of(node, "usage", "100/", "--json"))["usage"]
         assert row == {"prefix": "100/", "keys": 1, "used_bytes": 268}
 
 
@@ -43,7 +45,7 @@ def test_usage_says_what_a_row_and_its_quota_cover(tmp_path):
         node.set_quota("", 2**21)
 
         def rows(prefix):
-            return [re.split("  +", line)[::4] for line in out(node, "usage", prefix).splitlines()[1:]]
+            return [re.split("  +", line)[::4] for line in stdout_of(node, "usage", prefix).splitlines()[1:]]
 
         assert rows("") == [["cache/", "1.0 MiB, evicts"], ["'' (other keys)", "under ''"]]
         assert rows("cache/") == [["cache/pages/", "under cache/"], ["cache/ (other keys)", "under cache/"]]
@@ -56,9 +58,9 @@ def test_the_quota_of_a_longer_prefix_is_pointed_out(tmp_path):
     with cluster(tmp_path, 1) as [node]:
         node["pages/plain/1"] = bytes(9000)
         node.set_quota("pages/plain/", 2**20, evict=True)
-        assert "on pages/plain/" in out(node, "usage")
+        assert "on pages/plain/" in stdout_of(node, "usage")
         assert not run(node, "quota", "set", "pages/pickle/", "1MiB").stderr
-        assert "on 2 longer prefixes" in out(node, "usage")
+        assert "on 2 longer prefixes" in stdout_of(node, "usage")
         assert "9.1 KiB under 'pages/plain/'" in run(node, "quota", "set", "pages/", "1MiB", "--evict").stderr
 
 
@@ -74,7 +76,7 @@ def test_clients_counts_the_keys_written_and_not_the_upkeep_of_locks(tmp_path):
         d.set("timed", 1, ttl=600)
         d.queue("jobs/").put("job")
         del d[0]
-        assert [each["writes"] for each in json.loads(out(node, "clients", "--json"))["clients"]] == [103]
+        assert [each["writes"] for each in json.loads(stdout_of(node, "clients", "--json"))["clients"]] == [103]
 
 
 def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
@@ -88,7 +90,7 @@ def test_clients_lists_the_programs_of_all_members(tmp_path, monkeypatch):
             return stack.enter_context(ReplicatedDict.connect(addresses[number], copy=False, timeout=60, **credentials))
 
         def listed():
-            return json.loads(out(nodes[0], "clients", "--json", REPLIDICT_SECRET=NEW))
+            return json.loads(stdout_of(nodes[0], "clients", "--json", REPLIDICT_SECRET=NEW))
 
         reader = connect(0, "reader\x1b[2J", secret=OLD)
         writer = connect(1, "writer", token=nodes[1].create_token("billing", write=["billing/"]))
@@ -117,7 +119,7 @@ def test_clients_lists_attached_programs(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["/srv/shop/manage.py", "--password=secret"])
     with ReplicatedDict(tmp_path, address=free_addresses(1)[0], share=True, timeout=60) as d:
         d["key"] = 1
-        [found] = json.loads(out(d, "clients", "--json"))["clients"]
+        [found] = json.loads(stdout_of(d, "clients", "--json"))["clients"]
     assert (found["name"], found["writes"]) == (f"{socket.gethostname()}:{os.getpid()} manage.py", 1)
 
 
@@ -134,7 +136,7 @@ def test_the_runbooks_three_commands_contain_a_program(tmp_path):
         with pytest.raises(DictFull):
             for number in range(30):
                 d[f"cache/{number}"] = bytes(50_000)
-        prefix, program, _ = (out(node, *command.split()).splitlines()[1] for command in commands)
+        prefix, program, _ = (stdout_of(node, *command.split()).splitlines()[1] for command in commands)
         assert prefix.startswith("cache/ ") and program.startswith(link.program_name())
         d.update(dict.fromkeys(["cache/new", "sessions/new"], bytes(50_000)))
-        assert "200.0 KiB, evicts" in out(node, "usage")
+        assert "200.0 KiB, evicts" in stdout_of(node, "usage")

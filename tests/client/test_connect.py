@@ -38,8 +38,8 @@ from tests.support.clusters import (
     wait_until,
 )
 from tests.support.internals import copy_of, runner_of
-from tests.support.share import count, is_free, served, worker
-from tests.support.wire import SECRET, given
+from tests.support.share import increment_and_check, left_nothing_behind, open_attachable, worker
+from tests.support.wire import SECRET, security_arguments
 
 LONG = 60.0
 
@@ -75,7 +75,7 @@ def sent(monkeypatch):
 def test_a_process_uses_the_dict_and_leaves_no_trace(tmp_path, certificates, mode, sent):
     """A client of `connect` reads and writes the dict in each security mode, without becoming a member. The node never
     sends it its secret, paths or settings, and forgets it after `close`."""
-    how = given(mode, certificates)
+    how = security_arguments(mode, certificates)
     client_credentials = {"tls": certificates.issue("laptop", "laptop.example")} if mode == "tls" else how
     with single_node(tmp_path / "private-directory", **how) as (node, address):
         node["large"] = bytes(3_000_000)
@@ -251,7 +251,7 @@ def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     with single_node(tmp_path / "old", address, listen=elsewhere) as (node, _):
         for number in range(writes):
             node["b"] = number
-    serving = partial(served if how == "attach" else ReplicatedDict, path, address=address)
+    serving = partial(open_attachable if how == "attach" else ReplicatedDict, path, address=address)
     with ExitStack() as stack:
         with serving():
             d = stack.enter_context(connect(address) if how == "connect" else ReplicatedDict.attach(path, timeout=LONG))
@@ -292,8 +292,8 @@ def test_a_session_that_is_opened_twice(tmp_path, monkeypatch):
 
 @ONLY_POSIX
 def test_a_killed_attached_process_leaves_no_session(tmp_path):
-    with served(tmp_path / "n") as node, worker(tmp_path / "n") as other:
-        other.do(count, "n", 1)
+    with open_attachable(tmp_path / "n") as node, worker(tmp_path / "n") as other:
+        other.do(increment_and_check, "n", 1)
         sessions = node_of(node).machine.sessions
         [session] = sessions
         other.kill()
@@ -431,7 +431,7 @@ def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
     }[how]
     with socket.create_server(split_address(silent)), pytest.raises(TimeoutError):
         asyncio.run(asyncio.wait_for(opening(), 0.3))
-    assert is_free(tmp_path)
+    assert left_nothing_behind(tmp_path)
 
 
 def test_asyncio(tmp_path):

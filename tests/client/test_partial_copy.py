@@ -34,7 +34,7 @@ from replidict.messages.queries import Count, Find, Pairs
 from replidict.node.serving import chunks
 from tests.support.aio import in_a_loop, until
 from tests.support.clusters import QUICK, alone, credentials, free_addresses, set_timeout, standing_still, wait_until
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of, runner_of
 
 ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and open files can't be removed")
@@ -340,7 +340,7 @@ async def test_a_change_between_two_runs_of_a_coroutines_transaction_is_a_confli
 
     async def body(t):
         read(t)
-        await meanwhile(a.increment, "flags/a")
+        await write_concurrently(a.increment, "flags/a")
         t["name"] = t["users/1"]
 
     with pytest.raises(TransactionConflict, match="in all 3 attempts"):

@@ -52,7 +52,7 @@ from tests.support.clusters import (
     without_a_quorum,
 )
 from tests.support.internals import copy_of, runner_of
-from tests.support.wire import MODES, Certificates, given
+from tests.support.wire import MODES, Certificates, security_arguments
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def exercise(client: Client, node: Dict, name: str) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Certificates) -> None:
     """In every security mode and on every node, a client's reads and writes do the same as those of the dict."""
-    with cluster(tmp_path, **given(mode, certificates)) as nodes:
+    with cluster(tmp_path, **security_arguments(mode, certificates)) as nodes:
         for number, node in enumerate(nodes):
             with client_of(node, mode, certificates, timeout=30) as client:
                 assert client.cluster_id == node.status().cluster_id

@@ -10,7 +10,7 @@ import pytest
 from replidict.contrib.opened import open_dict
 from tests.compat import old_release
 from tests.support.clusters import free_addresses, wait_until
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
@@ -40,5 +40,5 @@ def test_a_cluster_with_such_a_file_can_be_upgraded(tmp_path, encoding, reverse)
         subprocess.Popen([sys.executable, "-c", OLD, tmp_path / "old", old, new, file], **how),
     ):
         wait_until(lambda: "k" in node, "the old program has written")
-        [program] = json.loads(out(old, "clients", "--json", "--secret-file", file))["clients"]
+        [program] = json.loads(stdout_of(old, "clients", "--json", "--secret-file", file))["clients"]
         assert (program["release"], program["old_secret"]) == ("0.6.0", False)

@@ -11,7 +11,7 @@ from replidict import ReplicatedDict, ReplidictError
 from replidict.version import OLDEST
 from tests.compat import old_release
 from tests.support.clusters import free_addresses, wait_until
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.internals import runner_of
 
 pytestmark = pytest.mark.slow
@@ -38,11 +38,11 @@ def test_the_previous_release_is_named(tmp_path):
     ):
         wait_until(lambda: "old/key" in node, "the old program has written")
         for asked in (old, new):
-            found = json.loads(out(asked, "clients", "--json"))
+            found = json.loads(stdout_of(asked, "clients", "--json"))
             assert [(each["release"], each["writes"]) for each in found["clients"]] == [(OLDEST.version, 1)]
             [missing] = found["missing"]
             assert missing["node"] == old and f"runs replidict {OLDEST.version}" in missing["error"]
-        [row] = json.loads(out(new, "usage", "--json"))["usage"]
+        [row] = json.loads(stdout_of(new, "usage", "--json"))["usage"]
         assert row["used_bytes"] == node.status().dict_bytes
         with ReplicatedDict.connect(old, copy=False, timeout=60) as d:
             for call in (d.usage, runner_of(d).cluster.programs):

@@ -20,7 +20,7 @@ import pytest
 
 from replidict import ReplicatedDict
 from tests.support.clusters import free_addresses
-from tests.support.serving import ROOT, Serve, all_closed, environment, leader_of
+from tests.support.serving import ROOT, Serve, environment, killed_at_exit, leader_of
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +76,7 @@ def test_a_site_caches_ten_times_its_quota_while_the_leader_is_killed(tmp_path):
             assert int(get(user, "/order")) == visit + 1
 
     memory = []
-    with all_closed(nodes):
+    with killed_at_exit(nodes):
         for node in nodes:
             node.start()
         with gunicorn(raft) as url, ThreadPoolExecutor(USERS) as pool:

@@ -18,7 +18,7 @@ import pytest
 from replidict import ReplicatedDict
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.processes import ROOT
-from tests.support.share import is_free
+from tests.support.share import left_nothing_behind
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP and fork")]
 
@@ -136,7 +136,7 @@ def test_a_beat_that_is_embedded_in_a_worker_hands_over_to_a_connected_one(tmp_p
         d = stack.enter_context(ReplicatedDict(tmp_path / "member", address=member, timeout=60))
         setting = {"path": "beat", "address": embedded, "join": member, "voter": False, "ttl": 3600, "timeout": 60}
         worker = Beat(tmp_path / "worker", setting, ("worker", "-B", "-c", "1", "--scheduler", SCHEDULER))
-        stack.callback(wait_until, lambda: is_free(worker.folder / "beat"), "the node process has exited")
+        stack.callback(wait_until, lambda: left_nothing_behind(worker.folder / "beat"), "the node process has exited")
         stack.callback(worker.kill)
         first_to_send([worker], 0)
         connected = Beat(tmp_path / "connected", {"connect": member})

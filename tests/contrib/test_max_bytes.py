@@ -14,7 +14,7 @@ from replidict.contrib import cachelib, django
 from replidict.contrib.quota import ensure_quota
 from tests.support.adapters import close_dicts as close_dicts
 from tests.support.adapters import django_cache
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.two_programs import node_and_token
 from tests.support.wire import SECRET
 
@@ -90,7 +90,7 @@ def test_with_a_token_one_warning_names_the_command(tmp_path, caplog, cache_in):
                     cache_in(d, prefix="app/my pages/", max_bytes=4000).set(key, PAGE)
                 assert len(d.sub("app/my pages/")) == kept
             [warning] = [each for each in caplog.messages if "no evicting quota" in each]
-            out(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
+            stdout_of(node, *shlex.split(warning.partition(": replidict ")[2]), REPLIDICT_SECRET=SECRET)
 
 
 @each_cache

@@ -30,7 +30,7 @@ from replidict.testing import Cluster
 from replidict.testing.cluster import free_addresses
 from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK, alone, wait_until
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.internals import copy_of
 from tests.support.wire import SECRET
 
@@ -452,10 +452,10 @@ def test_a_deadline_survives_export_and_import(uncopied, downtime):
     node, d = uncopied
     cache = django_cache(d)
     cache.set("k", 1, 600)
-    exported = out(node, "export")
+    exported = stdout_of(node, "export")
     cache.clear()
     downtime(300)
-    out(node, "import", "-", given=exported.encode())
+    stdout_of(node, "import", "-", given=exported.encode())
     assert cache.get("k") == 1 and node.ttl("django.cache/:1:k") <= 301
     downtime(301)
     assert cache.get("k") is None

@@ -24,7 +24,7 @@ from replidict.node.archiving import FINISH_WITHIN
 from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.namespaces import run_in_namespaces
-from tests.support.serving import ROOT, Serve, all_closed, code, curl, is_ready, ports, run
+from tests.support.serving import ROOT, Serve, curl, free_ports, http_status, killed_at_exit, run, wait_until_ready
 from tools.container_context import in_context
 
 pytestmark = pytest.mark.slow
@@ -61,8 +61,8 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
     assert made[0] == made[1]
     assert {stat.S_IMODE(file.stat().st_mode) for file in secrets.glob("*.key")} == {0o600}
 
-    raft = ports(3)
-    http = ports(3)
+    raft = free_ports(3)
+    http = free_ports(3)
     nodes = []
     settings = dict[str, str]()
     for number, name in enumerate(NODES):
@@ -73,15 +73,15 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
         settings = {key: on_loopback(value, tmp_path, raft) for key, value in SERVICES[name]["environment"].items()}
         (tmp_path / name).mkdir()
         nodes.append(Serve(tmp_path, name, *arguments[2:], environment=settings))
-    with all_closed(nodes):
+    with killed_at_exit(nodes):
         for node in nodes:
             node.start()
         urls = [f"http://localhost:{port}" for port in http]
         for url in urls:
-            is_ready(url)
+            wait_until_ready(url)
         token = f"Authorization: Bearer {(secrets / 'token').read_text().strip()}"
-        assert code("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == 401
-        assert code("-X", "PUT", "-d", "distributed", "-H", token, f"{urls[0]}/kv/hello") == 204
+        assert http_status("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == 401
+        assert http_status("-X", "PUT", "-d", "distributed", "-H", token, f"{urls[0]}/kv/hello") == 204
         assert curl("-H", token, f"{urls[2]}/kv/hello?consistency=linearizable") == "distributed"
         assert len(json.loads(curl("-H", token, f"{urls[1]}/members"))["members"]) == 3
 

@@ -20,7 +20,16 @@ from replidict.fsm.outcomes import Refusal
 from replidict.fsm.queues import key_of
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.runtime.long_work import on_long_work
-from tests.support.state_machine import NONCE, apply_next, batch, do, opened, perform, reloaded, results
+from tests.support.state_machine import (
+    NONCE,
+    apply_batch,
+    apply_next,
+    apply_operation,
+    batch,
+    new_state_machine,
+    perform,
+    reloaded,
+)
 from tests.support.token_holder import Generator
 
 APP = cmd.CreateToken("app", "id", b"verifier", ("flags/",), ("own/",), None)
@@ -56,13 +65,13 @@ class Session:
     def __call__(self, *operations):
         """Apply a batch that acknowledges nothing."""
         self.sequence += 1
-        return results(self.machine, batch(self.sequence, *operations, session=self.number))
+        return apply_batch(self.machine, batch(self.sequence, *operations, session=self.number))
 
 
 def with_token(token=APP):
-    machine = opened()
+    machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(5)))
-    assert do(machine, token) is True
+    assert apply_operation(machine, token) is True
     return machine
 
 
@@ -176,7 +185,7 @@ def test_a_token_can_not_use_the_sessions_leases_and_requests_of_others(machine)
     """A token can't affect the sessions, leases, locks or jobs of other programs or tokens, even under its own prefix.
     Each attempt is ignored, is denied or gets `LeaseLost`.
     """
-    do(machine, cmd.CreateToken("second", "id2", b"", (), ("own/",), None))
+    apply_operation(machine, cmd.CreateToken("second", "id2", b"", (), ("own/",), None))
     second = Session(machine, "id2")
     session = Session(machine)
     assert second(cmd.OpenLease(7, 1000)) == session(cmd.OpenLease(1, 1000)) == [True]
@@ -224,13 +233,13 @@ def test_a_token_ends_with_one_entry(how):
     machine = reloaded(machine)
     session.machine = machine
     apply_next(machine, cmd.encode(cmd.Tick(4999)))
-    assert session(put("own/a")) == [1] and do(machine, cmd.AsToken("id", put("own/b"))) == 2
+    assert session(put("own/a")) == [1] and apply_operation(machine, cmd.AsToken("id", put("own/b"))) == 2
     if how == "revoked":
         assert perform(machine, cmd.RevokeToken("app"), cmd.RevokeToken("app")) == [True, False]
     else:
         apply_next(machine, cmd.encode(cmd.Tick(5000)))
     assert session(put("own/c")) is Refusal.NO_SESSION
-    assert do(machine, cmd.AsToken("id", put("own/c"))).startswith("AccessDenied")
+    assert apply_operation(machine, cmd.AsToken("id", put("own/c"))).startswith("AccessDenied")
     assert apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "id"))) is None
     assert "own/lock" in machine.coordination.locks.by_name, "its holder may not have heard of it yet"
     apply_next(machine, cmd.encode(cmd.Tick(5000 + guard.LEASES_END_WITHIN)))
@@ -244,9 +253,9 @@ def test_a_token_that_loses_a_right_loses_its_sessions_and_leases(machine):
     """
     session = Session(machine)
     assert session(cmd.OpenLease(1, 10**9), acquire("own/lock", 2, 1)) == [True, 1]
-    assert do(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
+    assert apply_operation(machine, cmd.UpdateToken("app", (), ("own/", "flags/"), True, 60_000)) is True
     assert session(put("flags/a"), cmd.RenewLeases([1])) == [1, 1]
-    do(machine, cmd.UpdateToken("app", None, ("flags/",), False, None))
+    apply_operation(machine, cmd.UpdateToken("app", None, ("flags/",), False, None))
     machine.take_changes()
     for each in (reloaded(machine), machine):
         assert session.number not in each.sessions and each.coordination.tokens.by_id["id"].generation == 1
@@ -267,7 +276,7 @@ def test_a_session_after_a_restore_does_not_inherit_a_token(machine):
     machine.applied_index = number - 1
     restored = reloaded(machine)
     assert apply_next(restored, cmd.encode(cmd.OpenSession(NONCE))).session == number
-    assert results(restored, batch(1, put("other/a"), session=number)) == [1]
+    assert apply_batch(restored, batch(1, put("other/a"), session=number)) == [1]
 
 
 def test_leases_requests_and_queues_are_limited(machine, monkeypatch):
@@ -333,7 +342,7 @@ def test_large_values_are_compared_by_their_bytes(machine):
     """
     large = b"x" * guard.COMPARED_MAX
     swap = cmd.CompareAndSet(encode_key("own/a"), encode([1.0, large]), encode(0))
-    assert Session(machine)(put("own/a", [1, large]), swap) == [1, False] and do(machine, swap) is True
+    assert Session(machine)(put("own/a", [1, large]), swap) == [1, False] and apply_operation(machine, swap) is True
 
 
 def test_arguments_that_no_program_sends_are_refused(machine):

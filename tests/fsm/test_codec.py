@@ -28,8 +28,8 @@ from replidict.errors import EncodingError, brief
 from replidict.fsm.values.codec import decode, decode_key, encode, encode_key, is_portable
 from replidict.fsm.values.decoding import MAX_DEPTH
 from tests.support.values import (
+    exactly_equal,
     keys,
-    same,
     values,
 )
 
@@ -43,7 +43,7 @@ tz: Any = import_module("dateutil.tz")
 def test_round_trip(value: Any) -> None:
     """A decoded value equals the original, and has the same types at every level (guarantee: Type-preserving). The same
     value always gives the same bytes, even after a round trip (rule 2)."""
-    assert same(decode(encode(value)), value)
+    assert exactly_equal(decode(encode(value)), value)
     assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
 
 
@@ -51,7 +51,7 @@ def test_round_trip(value: Any) -> None:
 def test_key_round_trip(key: Any) -> None:
     """A decoded key equals the original, has the same types (guarantee: Type-preserving), and finds the same item."""
     back = decode_key(encode_key(key))
-    assert same(back, key)
+    assert exactly_equal(back, key)
     assert {key: "found"}[back] == "found"
 
 
@@ -340,7 +340,7 @@ def test_golden_bytes(value: Any, data: str) -> None:
     change to the format would lose their data (rule 4).
     """
     assert encode(value).hex() == data
-    assert same(decode(bytes.fromhex(data)), value)
+    assert exactly_equal(decode(bytes.fromhex(data)), value)
 
 
 # Hostile bytes.
@@ -354,7 +354,7 @@ def decode_hostile(data: bytes) -> None:
     """Fail unless `data` raises `EncodingError` or decodes to a value that survives a round trip."""
     try:
         value = decode(data)
-        assert same(decode(encode(value)), value)
+        assert exactly_equal(decode(encode(value)), value)
         decode_key(data)
     except EncodingError:
         pass

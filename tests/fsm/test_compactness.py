@@ -7,7 +7,7 @@ import pytest
 from replidict.fsm import commands as cmd
 from replidict.fsm.size.total import size_of
 from replidict.fsm.values.codec import encode, encode_key
-from tests.support.state_machine import apply_next, holding, opened, perform, reloaded
+from tests.support.state_machine import apply_next, machine_after, new_state_machine, perform, reloaded
 
 
 def timed(key, value=1, ttl_ms=5000, lease=None):
@@ -19,7 +19,7 @@ def test_a_key_is_kept_once():
     """The map, the item, the TTL record and the change events share one `str` object for a key, even after the key is
     overwritten or the state is reloaded.
     """
-    machine = holding(timed("a key"), timed("a key", 2), cmd.Expire(encode_key("a key"), 9))
+    machine = machine_after(timed("a key"), timed("a key", 2), cmd.Expire(encode_key("a key"), 9))
     machine.take_changes()
     for each in (machine, reloaded(machine)):
         [(key, item)] = each.items.items()
@@ -33,7 +33,7 @@ def test_a_key_is_kept_once():
 @pytest.mark.parametrize("encoded", [b"\xd9\x01a", *map(encode_key, ["a", "", "é", "\ud800", "k" * 300, b"a", None])])
 def test_a_key_keeps_its_encoding(encoded):
     """Rows and digests have the bytes that were sent, even if the key has a shorter encoding."""
-    machine = holding(cmd.Put(encoded, b"1"), cmd.Put(encoded, b"2"))
+    machine = machine_after(cmd.Put(encoded, b"1"), cmd.Put(encoded, b"2"))
     assert [row.key for row in machine.take_changes().rows] == [encoded, encoded]
     assert [item.key for item in reloaded(machine).items.values()] == [encoded]
 
@@ -42,7 +42,9 @@ def test_a_key_may_change_its_lease_and_keep_its_deadline():
     """A key that is rewritten with the same deadline, with and without a lease, still expires. The heap of deadlines
     then has to compare two records that differ only in their lease.
     """
-    machine = holding(cmd.OpenLease(0, 9000), timed("first", ttl_ms=1), timed("k"), timed("k", lease=0), timed("k"))
+    machine = machine_after(
+        cmd.OpenLease(0, 9000), timed("first", ttl_ms=1), timed("k"), timed("k", lease=0), timed("k")
+    )
     apply_next(machine, cmd.encode(cmd.Tick(5000)))
     assert not machine.items
 
@@ -50,8 +52,8 @@ def test_a_key_may_change_its_lease_and_keep_its_deadline():
 def test_a_snapshot_shares_what_has_not_changed():
     """Unchanged items and ttls are in memory once while both states exist. Changed ones come from the snapshot."""
     writes = [timed("same"), timed("rewritten"), timed("retimed")]
-    old = holding(*writes)
-    leader = holding(*writes, timed("rewritten", 2), cmd.Expire(encode_key("retimed"), 9))
+    old = machine_after(*writes)
+    leader = machine_after(*writes, timed("rewritten", 2), cmd.Expire(encode_key("retimed"), 9))
     leader.take_changes()
     new = reloaded(leader, replaces=old)
     assert (new.items, new.system_rows, new.digest()) == (leader.items, leader.system_rows, leader.digest())
@@ -64,7 +66,7 @@ def test_the_size_covers_the_memory(ttl_ms):
     """The size that the dict reports is an upper bound for the memory that its keys take, and the memory is more than
     70 % of it. Each key is written twice.
     """
-    machine = opened()
+    machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
     tracemalloc.start()
     try:

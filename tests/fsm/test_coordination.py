@@ -18,7 +18,7 @@ from replidict.fsm import key_map
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import decode, encode, encode_key
 from replidict.local_copy.key_ranges import pairs_in_order
-from tests.support.state_machine import Log, inc
+from tests.support.state_machine import Log, increment
 from tests.support.storage import put
 
 KEYS = ["a", "b", "c"]
@@ -197,7 +197,7 @@ def run(log: Log, model: Model, step: Operation) -> None:
                 assert refused(result, "LeaseLost")
         case "increment", key, by:
             model.increment(key, by)
-            assert log.perform(inc(key, by)) == encode(model.map[key])
+            assert log.perform(increment(key, by)) == encode(model.map[key])
         case "count", key, by, ttl:
             if key not in model.map:
                 model.put(key, 0, ttl)
@@ -291,7 +291,7 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
             case "delete", key:
                 made.append(cmd.Delete(encode_key(key)))
             case "increment", key, by:
-                made.append(inc(key, by))
+                made.append(increment(key, by))
     operation = cmd.Transact([], made)
     revision = log.machine.revision
     result = log.perform(operation if fence is None else cmd.Fenced(*fence, operation))

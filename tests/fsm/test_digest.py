@@ -17,7 +17,7 @@ from replidict.fsm.loaded_state import LoadedState
 from replidict.fsm.outcomes import Item, Session, in_columns
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import DEFAULT_CODEC, encode, encode_key
-from tests.support.state_machine import do, histories, opened, reloaded, replay
+from tests.support.state_machine import apply_operation, histories, new_state_machine, reloaded, replay
 from tests.support.storage import put
 
 
@@ -100,9 +100,9 @@ def test_words_make_no_difference() -> None:
 
 def test_what_gathers_is_bounded() -> None:
     """However rarely the digest is needed, the number of old rows that are kept for it is limited (rule 2)."""
-    machine = opened()
+    machine = new_state_machine()
     for number in range(3 * digest.GATHER_ROWS):
-        do(machine, put(f"key {number}", number))
+        apply_operation(machine, put(f"key {number}", number))
         machine.take_changes()
         assert len(machine._digest._changes) < digest.GATHER_ROWS
 

@@ -27,8 +27,8 @@ from replidict.local_copy import key_ranges
 from replidict.local_copy.key_ranges import count_entries, items_under, keys_in_order, pairs_in_order, within_a_step
 from tests.support.clusters import Dict, wait_until
 from tests.support.internals import copy_of
-from tests.support.line_interrupts import interrupted
-from tests.support.state_machine import do, holding, opened, perform
+from tests.support.line_interrupts import interrupt_at_line
+from tests.support.state_machine import apply_operation, machine_after, new_state_machine, perform
 from tests.support.storage import put
 
 
@@ -79,7 +79,7 @@ class _Halfway(dict[Any, Any]):
 def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
     """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
     An index that the machine dropped meanwhile is not checked, because nobody uses it."""
-    machine = holding(*before)
+    machine = machine_after(*before)
     index = KeyIndex()
     machine.key_index = index
     early = meanwhile[:3]
@@ -89,7 +89,7 @@ def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: lis
     if machine.key_index is index:
         assert indexed(machine) == held(machine)
     for operation in after:
-        do(machine, operation)
+        apply_operation(machine, operation)
         if machine.key_index is index:
             assert indexed(machine) == held(machine)
 
@@ -100,7 +100,7 @@ def test_a_large_map_is_read_while_it_changes(
 ) -> None:
     """Readers of a map that is too large to copy see its state at one moment, even if operations are applied between
     any two keys that they read."""
-    machine = holding(*before)
+    machine = machine_after(*before)
     expected = [(key, item) for key, item in machine.copy().items()]
     with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
         moment = machine.copy()
@@ -111,12 +111,12 @@ def test_a_large_map_is_read_while_it_changes(
         for pair in reversed(moment.items()) if backwards else moment.items():
             found.append(pair)
             if late:
-                do(machine, late.pop())
+                apply_operation(machine, late.pop())
     assert found == (expected[::-1] if backwards else expected)
     assert [*moment.items()] == expected and [*moment] == [key for key, _ in expected] and len(moment) == len(expected)
     assert all(moment.get(key) == item for key, item in expected)
     del moment
-    do(machine, put("last", 1))
+    apply_operation(machine, put("last", 1))
     assert not machine._views, "nothing is kept once the reader is gone"
 
 
@@ -127,7 +127,7 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
         def copy(self) -> dict[Any, Any]:
             raise AssertionError("it was copied")
 
-    machine = holding(*(put(key, 1) for key in "bca"))
+    machine = machine_after(*(put(key, 1) for key in "bca"))
     machine.items = Large(machine.items)
     machine.readable = machine.items
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 2)
@@ -139,7 +139,7 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
     """While a command with several keys is being applied, counting or scanning the keys of a large dict waits until it
     is done. Neither reads the whole dict."""
-    machine = holding(*(put(key, 1) for key in "abc"))
+    machine = machine_after(*(put(key, 1) for key in "abc"))
     pairs_in_order(machine, "", None, 1)  # builds the index
     machine.revision += 1
     at_rest = machine._overlay({"a": None})
@@ -161,7 +161,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
 def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str, read: Any) -> None:
     """Without the GIL, a reader may copy or count the keys while a command moves them one by one. It then tries
     again."""
-    machine = opened()
+    machine = new_state_machine()
     machine.key_index = KeyIndex()  # with an index, keys are moved one by one
     put_in = key_map._put_in
     halves = []
@@ -195,13 +195,13 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
 
     event_keys = []
     for indexed_first in (False, True):
-        machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
+        machine = machine_after(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
         if indexed_first:
             pairs_in_order(machine, "", None, 1)
             machine.items = Large(machine.items)
             machine.readable = machine.items
         machine.take_events()
-        assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
+        assert apply_operation(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
         event_keys.append([change.key for change in chain(*machine.take_events())])
     assert (
         event_keys[0] == event_keys[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
@@ -217,16 +217,16 @@ def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
             seen.append(([key for key in ("a1", "a2", "b", None) if machine.find(key)], [*machine.readable.copy()]))
             return super().pop(key)
 
-    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", None, "a2")]))
+    machine = machine_after(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", None, "a2")]))
     machine.items = Watched(machine.items)
     machine.readable = machine.items
-    assert do(machine, cmd.DeletePrefix("a")) == 2
+    assert apply_operation(machine, cmd.DeletePrefix("a")) == 2
     assert seen == [(["b", None], ["b", None])] * 2
 
 
 def test_a_snapshot_ends_the_index() -> None:
     """Installing a snapshot replaces all keys, so it drops the index."""
-    machine = opened()
+    machine = new_state_machine()
     machine.key_index = KeyIndex()
     machine.restore(LoadedState([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2))
     assert machine.key_index is None and machine.settled == machine.revision == 5
@@ -292,7 +292,7 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
 @given(st.lists(_lists, max_size=12), st.sampled_from(["", "a", "ab", "z"]))
 def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], prefix: str) -> None:
     """`key_runs.within` finds exactly the keys with a prefix, however many of the keys have been sorted so far."""
-    machine = opened()
+    machine = new_state_machine()
     keys = KeyRange(prefix)
     with mock.patch.object(key_runs, "RUN", 2):
         for operations in rounds:
@@ -305,7 +305,7 @@ def test_sorted_runs_find_exactly_the_keys_of_a_prefix(rounds: list[list[Any]], 
 def test_sorted_runs_forget_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleted keys don't pile up in the sorted runs. Otherwise a short but busy queue would fill the memory."""
     monkeypatch.setattr(key_runs, "RUN", 2)
-    machine = holding(*(put(f"kept/{number}", 1) for number in range(5)))
+    machine = machine_after(*(put(f"kept/{number}", 1) for number in range(5)))
     for number in range(200):
         perform(machine, put(f"job/{number}", 1), cmd.Delete(encode_key(f"job/{number - 2}")))
         while machine.key_runs.advance(machine.next_position):
@@ -341,12 +341,12 @@ def test_a_large_sub_dict_is_read_in_insertion_order_as_it_was(rounds: list[list
     """A view of a large sub-dict shows its items in insertion order, as they were when the view was taken, even if it
     is read after keys were added, removed and moved.
     """
-    machine = holding(put("a3", 0), put("a1", 0), put("a5", 0))
+    machine = machine_after(put("a3", 0), put("a1", 0), put("a5", 0))
     snapshots = []
     with mock.patch.object(key_index, "MANY_KEYS", 1):
         for operations in [[], *rounds]:
             for operation in operations:
-                do(machine, operation)
+                apply_operation(machine, operation)
             under = KeyRange("a").among(machine.items)
             snapshots.append((items_under(machine, "a"), [(key[1:], machine.items[key]) for key in under]))
     assert isinstance(snapshots[0][0], key_ranges.FrozenPart)
@@ -361,11 +361,11 @@ def test_the_entries_of_a_stream_are_counted_as_they_come_and_go(changes: list[t
     """`count_entries` stays correct while stream entries are added and deleted, and ignores keys that only resemble
     them.
     """
-    machine = holding(put("s", 0))
+    machine = machine_after(put("s", 0))
     with mock.patch.object(key_index, "MANY_KEYS", 1):
         for is_stored, number, suffix in changes:
             key = key_of("s", number) + suffix
-            do(machine, put(key, 0) if is_stored else cmd.Delete(encode_key(key)))
+            apply_operation(machine, put(key, 0) if is_stored else cmd.Delete(encode_key(key)))
             assert count_entries(machine, "s") == sum(number_in("s", key) is not None for key in machine.items)
 
 
@@ -374,15 +374,15 @@ def test_the_few_keys_under_a_prefix_are_those_that_a_scan_finds(operations: lis
     """`keys_under` returns the same keys as a full scan, in the same order. That order is also the order of the events
     when the prefix is cleared.
     """
-    machine = holding(*(put(f"other {number}", 0) for number in range(10)))
+    machine = machine_after(*(put(f"other {number}", 0) for number in range(10)))
     with mock.patch.object(key_runs, "RUN", 2), mock.patch.object(key_map, "INDEX_COST", 1):
         for operation in operations:
-            do(machine, operation)
+            apply_operation(machine, operation)
             assert machine.keys_under("a") == KeyRange("a").among(machine.items)
 
 
 def _with_entries(count: int) -> StateMachine:
-    return holding(*(put(key_of("s", number), 0) for number in range(1, count + 1)))
+    return machine_after(*(put(key_of("s", number), 0) for number in range(1, count + 1)))
 
 
 def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -397,8 +397,8 @@ def test_an_interrupted_read_leaves_no_wrong_count_or_order_behind(monkeypatch: 
     for point in itertools.count():
         machine = _with_entries(3)
         read(machine)
-        do(machine, put(key_of("s", 4), 0))
-        if not interrupted(point, partial(read, machine)):
+        apply_operation(machine, put(key_of("s", 4), 0))
+        if not interrupt_at_line(point, partial(read, machine)):
             break
         assert read(machine) == (4, list(machine.items))
 
@@ -411,7 +411,7 @@ def test_a_loop_over_a_large_sub_dict_does_not_collect_later_changes() -> None:
     keys = iter(items_under(machine, "s"))
     next(keys)
     next(keys)
-    do(machine, cmd.DeletePrefix("s"))
+    apply_operation(machine, cmd.DeletePrefix("s"))
     assert not machine._views
     assert len(list(keys)) == key_index.MANY_KEYS - 1
 

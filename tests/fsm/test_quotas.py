@@ -19,7 +19,16 @@ from replidict.fsm.size.growth import ADD_NOTHING
 from replidict.fsm.size.total import size_of
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.fsm.values.equality import canonical_key
-from tests.support.state_machine import NONCE, apply_next, batch, do, opened, perform, reloaded, results
+from tests.support.state_machine import (
+    NONCE,
+    apply_batch,
+    apply_next,
+    apply_operation,
+    batch,
+    new_state_machine,
+    perform,
+    reloaded,
+)
 
 LEASE = 1
 PREFIXES = ["", "c/", "c/in/", "c/q/", "d"]
@@ -33,7 +42,7 @@ def put(key, size=1):
 
 
 def prepared(*operations):
-    machine = opened()
+    machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(6)))
     perform(machine, cmd.OpenLease(LEASE, 10**9), cmd.Acquire("c/lock", 99, LEASE, False, 0, False, "", ""))
     perform(machine, *(cmd.CreateToken(name, name, b"", (), write, None) for name, write in TOKENS.items()))
@@ -207,9 +216,9 @@ def test_quotas_do_what_the_model_says(seed):
         without_quotas = copied(machine)
         perform(without_quotas, *(cmd.SetQuota(prefix, None, False) for prefix in sorted(model.quotas)))
         sets_quota = isinstance(operation, cmd.SetQuota)
-        expected = operation.prefix in model.quotas if sets_quota else do(without_quotas, operation)
+        expected = operation.prefix in model.quotas if sets_quota else apply_operation(without_quotas, operation)
         victims = model.victims(operation, before, without_quotas)
-        result = do(machine, operation)
+        result = apply_operation(machine, operation)
         if victims is None:
             seen.add("refused")
             assert str(result).startswith("DictFull: the quota"), operation
@@ -258,7 +267,7 @@ def test_a_reloaded_state_continues_in_the_same_way(seed, monkeypatch):
 def full_cache(keys):
     """Return a state machine whose evicting quota for "c/" is exactly filled by this many keys."""
     machine = prepared(cmd.Update([(encode_key(f"c/{n:04}"), b"1") for n in range(keys)]))
-    do(machine, cmd.SetQuota("c/", size_of(machine), True))
+    apply_operation(machine, cmd.SetQuota("c/", size_of(machine), True))
     return machine
 
 
@@ -269,9 +278,9 @@ def test_ticks_finish_what_one_entry_may_not_evict(operation):
     """
     machine = full_cache(3500)
     account = accounts(machine)["c/"]
-    do(machine, operation)
+    apply_operation(machine, operation)
     assert PER_ENTRY_MAX <= (evicted := account.row.evicted) <= PER_ENTRY_MAX + 1
-    do(machine, put("c/next"))
+    apply_operation(machine, put("c/next"))
     for ticks in range(3):
         assert machine.coordination.needs_tick and account.row.evicted == evicted + 1 + ticks * PER_ENTRY_MAX
         apply_next(machine, cmd.encode(cmd.Tick(0)))
@@ -286,8 +295,8 @@ def test_evicted_keys_make_room_in_a_full_dict():
     """
     machine = full_cache(3)
     apply_next(machine, cmd.encode(cmd.SetLimits({"node": size_of(machine)})))
-    assert do(machine, put("c/next")) == machine.revision
-    assert do(machine, cmd.Transact([], [put("c/more"), put("other")])).startswith("DictFull: it has")
+    assert apply_operation(machine, put("c/next")) == machine.revision
+    assert apply_operation(machine, cmd.Transact([], [put("c/more"), put("other")])).startswith("DictFull: it has")
     assert list(machine.items) == ["c/0001", "c/0002", "c/next"]
 
 
@@ -296,9 +305,11 @@ def test_a_token_for_part_of_the_prefix_never_causes_an_eviction():
     refused. It may exceed the quota by setting a TTL, but the next `Tick` then evicts nothing.
     """
     machine = prepared(put("c/other"), put("c/in/own"))
-    do(machine, cmd.SetQuota("c/", size_of(machine), True))
+    apply_operation(machine, cmd.SetQuota("c/", size_of(machine), True))
     session = apply_next(machine, cmd.encode(cmd.OpenTokenSession(NONCE, "narrow"))).session
-    refused, timed = results(machine, batch(1, put("c/in/x"), cmd.Expire(encode_key("c/in/own"), 50), session=session))
+    refused, timed = apply_batch(
+        machine, batch(1, put("c/in/x"), cmd.Expire(encode_key("c/in/own"), 50), session=session)
+    )
     apply_next(machine, cmd.encode(cmd.Tick(1)))
     assert "whole prefix" in refused and timed is True and list(machine.items) == ["c/other", "c/in/own"]
 
@@ -331,7 +342,7 @@ def test_readers_see_a_write_and_its_evictions_at_once(operation):
     before = tuple(machine.items)
     sys.setprofile(lambda *_: seen.add(tuple(machine.copy())))
     try:
-        do(machine, operation)
+        apply_operation(machine, operation)
     finally:
         sys.setprofile(profiler)
     assert seen == {before, tuple(machine.items)} and accounts(machine)["c/"].row.evicted == 2
@@ -344,7 +355,7 @@ def test_a_cached_entry_is_evicted_whatever_its_name(key):
     """
     imported = key_of("c/imported/", 1)
     machine = prepared(cmd.DatedAdd(encode_key(key), b"1", 50, 1), cmd.Expiring(put(imported), 50, None))
-    do(machine, cmd.SetQuota("c/", 1, True))
+    apply_operation(machine, cmd.SetQuota("c/", 1, True))
     assert list(machine.items) == [imported]
 
 
@@ -357,7 +368,7 @@ def test_long_ids_are_evicted_from_level_7_on(level):
     entries = [key_of("c/shard7", 10**11 - 1), key_of("c/log/", 1_800_000_000_000), key_of("c/feed", 10**14)]
     machine = prepared(cmd.SetQuota("c/", 5000, True), *map(put, ids + entries))
     apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
-    do(machine, cmd.SetQuota("c/", 1, True))
+    apply_operation(machine, cmd.SetQuota("c/", 1, True))
     assert list(machine.items) == (entries if level == 7 else ids + entries)
 
 

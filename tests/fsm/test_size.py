@@ -14,7 +14,7 @@ from replidict.fsm.size.limit import LIMIT_ROW, MOST_GROWTH, SHORT_ERROR
 from replidict.fsm.size.total import size_of
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
-from tests.support.state_machine import apply_next, do, inc, opened, perform, reloaded
+from tests.support.state_machine import apply_next, apply_operation, increment, new_state_machine, perform, reloaded
 
 LEASE = 1
 
@@ -95,11 +95,11 @@ def limit(machine: StateMachine, most: int) -> StateMachine:
 
 def prepared(*operations: cmd.Operation, level: int = 6) -> StateMachine:
     """Return a state machine with a lease, a lock and a queue, which has then performed these operations."""
-    machine = opened()
+    machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
     perform(machine, cmd.OpenLease(LEASE, 10**6), cmd.Acquire("lock", 99, LEASE, False, 0, False, "", ""))
     for operation in (cmd.AdoptEntries("q/", True), *operations):
-        do(machine, operation)
+        apply_operation(machine, operation)
     return machine
 
 
@@ -145,18 +145,18 @@ def test_exactly_the_growth_past_the_limit_is_refused(history: list[cmd.Operatio
     before = state_of(start)
     for operation in tried:
         unlimited = reloaded(start)
-        result = do(unlimited, operation)
+        result = apply_operation(unlimited, operation)
         after = state_of(unlimited)
         growth = size_of(unlimited) - size_of(start)
         fitting = limit(reloaded(start), size_of(unlimited) if growth > 0 else 1)
-        assert (do(fitting, operation), state_of(fitting)) == (result, after)
+        assert (apply_operation(fitting, operation), state_of(fitting)) == (result, after)
         old = {item.position for item in start.items.values()} - start.coordination.leases.expiring.keys()
         expiring = unlimited.coordination.leases.expiring
         ttls = sum(item.position in expiring and (key in start.items and start.items[key].position in old)
                    for key, item in unlimited.items.items())  # fmt: skip
         if growth > start.weights.expiry * ttls and not isinstance(operation, cmd.EndAttempt | cmd.EndLeases):
             tight = limit(reloaded(start), size_of(unlimited) - 1)
-            assert is_refusal(do(tight, operation))
+            assert is_refusal(apply_operation(tight, operation))
             assert state_of(tight) == before
         assert growth <= MOST_GROWTH * len(cmd.encode(operation))
 
@@ -179,7 +179,7 @@ def test_each_write_of_a_batch_is_judged_in_its_turn() -> None:
     put = {key: cmd.Put(encode_key(key), encode("x" * 1000)) for key in "abc"}
     machine = limit(prepared(), 3000)
     assert [*map(is_refusal, perform(machine, *put.values()))] == [False, False, True]
-    assert [*map(is_refusal, perform(machine, inc("n", 2**4000), cmd.Pop(put["a"].key), put["c"]))] == [1, 0, 0]
+    assert [*map(is_refusal, perform(machine, increment("n", 2**4000), cmd.Pop(put["a"].key), put["c"]))] == [1, 0, 0]
 
 
 def test_the_limit_is_part_of_a_snapshot() -> None:
@@ -199,8 +199,12 @@ def test_ttls_and_errors_may_use_only_a_margin(monkeypatch: pytest.MonkeyPatch) 
     refused, and a job still fails, but with a shortened error.
     """
     monkeypatch.setattr("replidict.fsm.size.limit.LEAST_MARGIN", 2 * prepared().weights.expiry)
-    machine = limit(prepared(*map(inc, "abc"), cmd.PutJob("q/", b"1", 0, 0)), 10)
-    assert [is_refusal(do(machine, cmd.Expire(encode_key(key), 50))) for key in "abc"] == [False, False, True]
+    machine = limit(prepared(*map(increment, "abc"), cmd.PutJob("q/", b"1", 0, 0)), 10)
+    assert [is_refusal(apply_operation(machine, cmd.Expire(encode_key(key), 50))) for key in "abc"] == [
+        False,
+        False,
+        True,
+    ]
     assert perform(machine, cmd.TakeJob("q/", 1, LEASE, False), cmd.EndAttempt(1, 0, "e" * 2000, fail=True)) == [1, 1]
     (job,) = machine.coordination.queues.jobs.values()
     assert (job.failed, job.error) == (True, "e" * SHORT_ERROR)

@@ -29,17 +29,17 @@ from replidict.storage import log
 from replidict.storage.state import state_table
 from tests.support.state_machine import (
     NONCE,
+    apply_batch,
     apply_next,
+    apply_operation,
     batch,
-    do,
     histories,
-    holding,
-    opened,
+    machine_after,
+    new_state_machine,
     perform,
     replay,
-    results,
 )
-from tests.support.storage import Rig, in_memory, put
+from tests.support.storage import Rig, directory_in_memory, put
 
 
 def everything(machine: StateMachine) -> tuple[Any, ...]:
@@ -63,8 +63,8 @@ FEW_KEYS = st.sampled_from([encode_key("a"), encode_key((1, "x"))])
 @given(st.lists(st.lists(PUTS, max_size=6), max_size=5))
 def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]]) -> None:
     """A batch of puts gives the same state, rows, key changes, digest and results as its operations one by one."""
-    together = opened()
-    alone = opened()
+    together = new_state_machine()
+    alone = new_state_machine()
     alone._put_all = lambda operations: None  # type: ignore[method-assign]  # of this machine only
     for operations in batches:
         found = perform(together, *operations)
@@ -94,7 +94,7 @@ def content(machine: StateMachine) -> tuple[Any, ...]:
 @given(st.binary(max_size=60))
 def test_any_bytes_are_a_command_or_stop_the_node(data: bytes) -> None:
     """Bytes that are no command change nothing, and raise `StorageError`, which stops the node."""
-    machine = holding(put("a", 1))
+    machine = machine_after(put("a", 1))
     before = content(machine)
     try:
         outcome = apply_next(machine, data)
@@ -120,7 +120,7 @@ def test_any_bytes_are_a_command_or_stop_the_node(data: bytes) -> None:
 )
 def test_unknown_commands(command: bytes) -> None:
     """A command that this release does not know changes nothing, and raises an error that says what to do."""
-    machine = opened()
+    machine = new_state_machine()
     with pytest.raises(StorageError, match=r"entry 2 of the log .* so that its data won't differ"):
         apply_next(machine, command)
     assert (machine.items, machine.revision, machine.applied_index) == ({}, 0, 1)
@@ -129,9 +129,9 @@ def test_unknown_commands(command: bytes) -> None:
 
 def test_later_fields_are_ignored() -> None:
     """If a command has fields that this release does not know, they are ignored."""
-    machine = opened()
+    machine = new_state_machine()
     longer = msgspec.msgpack.encode([3, 1, 1, 0, [[1, encode_key("a"), encode(1), "later"]], "later"])
-    assert results(machine, longer) == [1]
+    assert apply_batch(machine, longer) == [1]
 
 
 _BAD_KEYS = [
@@ -149,7 +149,7 @@ _BAD_KEYS = [
 def test_malformed_keys(key: bytes) -> None:
     """An operation on a malformed key returns an error message, changes nothing, and does not affect the rest of its
     batch."""
-    machine = holding(put("a", 1))
+    machine = machine_after(put("a", 1))
     before = content(machine)
     value = encode(1)
     operations: list[cmd.Operation] = [
@@ -165,9 +165,9 @@ def test_malformed_keys(key: bytes) -> None:
 @pytest.mark.parametrize("value", [b"", b"\xc1", b"\xc7\x00\x7f"])
 def test_malformed_expected_value(value: bytes) -> None:
     """A comparison with a malformed value returns an error message, and changes nothing."""
-    machine = holding(put("a", 1))
+    machine = machine_after(put("a", 1))
     before = content(machine)
-    assert isinstance(do(machine, cmd.CompareAndSet(encode_key("a"), value, encode(2))), str)
+    assert isinstance(apply_operation(machine, cmd.CompareAndSet(encode_key("a"), value, encode(2))), str)
     assert content(machine) == before
 
 
@@ -188,10 +188,10 @@ def test_a_codec_that_raises(effect: Any) -> None:
     node stops before the operation has changed anything, and its state does not differ from that of the others."""
     machine = StateMachine(mock.Mock(decode=mock.Mock(side_effect=effect)))
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
-    results(machine, batch(1, put("a", 1)))
+    apply_batch(machine, batch(1, put("a", 1)))
     before = content(machine)
     with pytest.raises(StorageError, match=r"entry 3 of the log could not be applied here: .*(mine|ZeroDivisionError)"):
-        results(machine, batch(2, cmd.CompareAndSet(encode_key("a"), encode(5), encode(2))))
+        apply_batch(machine, batch(2, cmd.CompareAndSet(encode_key("a"), encode(5), encode(2))))
     assert content(machine) == before
     assert (machine.applied_index, machine.sessions[1].sequence) == (2, 1)
 
@@ -209,7 +209,7 @@ def test_a_codec_that_raises(effect: Any) -> None:
 def test_what_only_this_machine_raises(error: type[Exception], where: str, operation: cmd.Operation) -> None:
     """An error of any type that the bytes did not cause stops the node, because the others apply the operation. Here,
     the program's trace function raises it."""
-    machine = holding(cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1))
+    machine = machine_after(cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1))
 
     def trace(frame: FrameType, event: str, argument: object) -> None:
         if frame.f_code.co_name == where and frame.f_globals["__name__"].startswith("replidict.fsm."):
@@ -230,63 +230,63 @@ def test_what_only_this_machine_raises(error: type[Exception], where: str, opera
 def test_a_batch_again_gives_its_first_results() -> None:
     """A batch that is applied again changes nothing and returns its first results, whatever was applied in between
     (thesis 6.3)."""
-    machine = opened()
+    machine = new_state_machine()
     first = batch(1, put("a", 1), cmd.Add(encode_key("a"), encode(5)), cmd.Pop(encode_key("a")), cmd.PopItem())
     second = batch(2, put("a", 2), cmd.Clear())
-    found = results(machine, first)
+    found = apply_batch(machine, first)
     assert found == [1, False, encode(1), None]
-    found_second = results(machine, second)
+    found_second = apply_batch(machine, second)
     state = content(machine)
-    assert results(machine, first) == found
-    assert results(machine, second) == found_second
+    assert apply_batch(machine, first) == found
+    assert apply_batch(machine, second) == found_second
     assert content(machine) == state
 
 
 def test_an_emptied_batch_takes_the_place_of_the_first() -> None:
     """If a batch is sent again without its operations, because nobody waits for it any more, either the first copy was
     applied, or it never will be."""
-    machine = opened()
-    assert results(machine, batch(1)) == []
-    assert results(machine, batch(1, put("a", 1))) == []
+    machine = new_state_machine()
+    assert apply_batch(machine, batch(1)) == []
+    assert apply_batch(machine, batch(1, put("a", 1))) == []
     assert machine.items == {}
-    assert results(machine, batch(2, put("a", 1))) == [1]
-    assert results(machine, batch(2)) == [1]
+    assert apply_batch(machine, batch(2, put("a", 1))) == [1]
+    assert apply_batch(machine, batch(2)) == [1]
 
 
 def test_a_gap_is_refused() -> None:
     """A batch is refused until the one before it has been applied."""
-    machine = opened()
-    assert results(machine, batch(2, put("a", 1))) is Refusal.GAP
+    machine = new_state_machine()
+    assert apply_batch(machine, batch(2, put("a", 1))) is Refusal.GAP
     assert machine.items == {}
-    assert results(machine, batch(1, put("a", 1))) == [1]
-    assert results(machine, batch(3, put("a", 1))) is Refusal.GAP
-    assert results(machine, batch(2, put("b", 1))) == [2]
+    assert apply_batch(machine, batch(1, put("a", 1))) == [1]
+    assert apply_batch(machine, batch(3, put("a", 1))) is Refusal.GAP
+    assert apply_batch(machine, batch(2, put("b", 1))) == [2]
 
 
 def test_acknowledged_results_are_forgotten() -> None:
     """Results are kept until they are acknowledged. After that, a repeated batch is refused, and not applied again."""
-    machine = opened()
+    machine = new_state_machine()
     for sequence in range(1, 6):
-        results(machine, batch(sequence, put("a", sequence), acknowledged=max(0, sequence - 3)))
+        apply_batch(machine, batch(sequence, put("a", sequence), acknowledged=max(0, sequence - 3)))
     assert [reply[0] for reply in machine.sessions[1].replies] == [3, 4, 5]
     state = content(machine)
-    assert results(machine, batch(2, put("a", 2))) is Refusal.FORGOTTEN
-    assert results(machine, batch(0, put("a", 2))) is Refusal.FORGOTTEN
-    assert results(machine, batch(3, put("a", 2))) == [3]
+    assert apply_batch(machine, batch(2, put("a", 2))) is Refusal.FORGOTTEN
+    assert apply_batch(machine, batch(0, put("a", 2))) is Refusal.FORGOTTEN
+    assert apply_batch(machine, batch(3, put("a", 2))) == [3]
     assert content(machine) == state
 
 
 def test_without_a_session_nothing_is_done() -> None:
     """A batch whose session does not exist is refused."""
-    machine = opened()
+    machine = new_state_machine()
     for session in (0, 2, 2**63):
-        assert results(machine, batch(1, put("a", 1), session=session)) is Refusal.NO_SESSION
+        assert apply_batch(machine, batch(1, put("a", 1), session=session)) is Refusal.NO_SESSION
     assert content(machine) == ([], 0)
 
 
 def test_a_session_is_named_by_its_entry() -> None:
     """The id of a session is the index of the entry that opened it, so two sessions with the same nonce differ."""
-    machine = opened()
+    machine = new_state_machine()
     assert apply_next(machine, cmd.encode(cmd.OpenSession(b"x"))) == SessionOpened(b"x", 2)
     assert apply_next(machine, cmd.encode(cmd.OpenSession(b"x"))) == SessionOpened(b"x", 3)
     assert list(machine.sessions) == [1, 2, 3]
@@ -296,15 +296,15 @@ def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> N
     """If there are too many sessions, the least recently used one is closed. This depends on the log alone, so it is
     the same on every node."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 3)
-    machine = opened(3)
-    results(machine, batch(1, put("a", 1), session=1))
+    machine = new_state_machine(3)
+    apply_batch(machine, batch(1, put("a", 1), session=1))
     machine.take_changes()
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
     assert list(machine.sessions) == [3, 1, 5]
     changes = machine.take_changes()
     assert changes.sessions[2] is None and changes.session_count == 3
-    assert results(machine, batch(1, put("b", 1), session=2)) is Refusal.NO_SESSION
-    assert results(machine, batch(2, put("b", 1), session=1)) == [2]
+    assert apply_batch(machine, batch(1, put("b", 1), session=2)) is Refusal.NO_SESSION
+    assert apply_batch(machine, batch(2, put("b", 1), session=1)) == [2]
 
 
 @pytest.mark.parametrize(("level", "kept"), [(4, 1024), (5, 1500)])
@@ -312,7 +312,7 @@ def test_more_sessions_are_kept_from_level_5_on(level: int, kept: int) -> None:
     """From feature level 5 on, more than 1,024 sessions are kept. Below it the old limit applies, because members of
     release 0.4.0 may be applying the same log.
     """
-    machine = opened(0)
+    machine = new_state_machine(0)
     apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
     for _ in range(1500):
         apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
@@ -321,18 +321,18 @@ def test_more_sessions_are_kept_from_level_5_on(level: int, kept: int) -> None:
 
 def test_a_closed_session_leaves_nothing() -> None:
     """A session can close itself or another one. Its batches are then refused, and not applied again."""
-    machine = opened(2)
+    machine = new_state_machine(2)
     last = batch(1, put("a", 1), cmd.CloseSession(2), cmd.CloseSession(2), cmd.CloseSession(1), session=1)
-    assert results(machine, last) == [1, True, False, True]
+    assert apply_batch(machine, last) == [1, True, False, True]
     assert machine.sessions == {} and machine.take_changes().sessions == {1: None, 2: None}
-    assert results(machine, last) is Refusal.NO_SESSION and machine.revision == 1
+    assert apply_batch(machine, last) is Refusal.NO_SESSION and machine.revision == 1
 
 
 def test_the_ids_of_the_latest_terms_are_kept() -> None:
     """`term_ids.at` returns the id of the term that an entry belongs to, or "" for an entry before the first id. Only
     the last `KEPT` terms are remembered, and older entries give None.
     """
-    machine = opened(1)
+    machine = new_state_machine(1)
     apply_next(machine, cmd.encode(cmd.BeginTerm("a")))
     apply_next(machine, cmd.NO_OP)
     assert [machine.term_ids.at(index) for index in (1, 2, 3)] == ["", "a", "a"]
@@ -346,11 +346,11 @@ def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) 
     """A refused or repeated batch does not count as a use of its session, so a restart does not change which session is
     closed next."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
-    machine = opened(2)
-    results(machine, batch(1, put("a", 1), session=1))
-    results(machine, batch(1, put("a", 1), session=2))
-    results(machine, batch(1, put("a", 1), session=1))
-    results(machine, batch(5, put("a", 1), session=1))
+    machine = new_state_machine(2)
+    apply_batch(machine, batch(1, put("a", 1), session=1))
+    apply_batch(machine, batch(1, put("a", 1), session=2))
+    apply_batch(machine, batch(1, put("a", 1), session=1))
+    apply_batch(machine, batch(5, put("a", 1), session=1))
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
     assert list(machine.sessions) == [2, 7]
 
@@ -360,7 +360,7 @@ def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) 
 
 def test_each_change_has_a_revision_and_a_row() -> None:
     """An operation that changes the map increments the revision and records the changed rows. Others do neither."""
-    machine = opened()
+    machine = new_state_machine()
     machine.take_changes()
     a = encode_key("a")
     b = encode_key("b")
@@ -382,19 +382,19 @@ def test_each_change_has_a_revision_and_a_row() -> None:
 
 def test_take_what_every_machine_can_decode() -> None:
     """`Take` removes and returns a key, or the last one, unless its value refers to a time zone."""
-    machine = opened()
+    machine = new_state_machine()
     a = encode_key("a")
     z = encode_key("z")
     zoned = encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
-    assert results(machine, batch(1, cmd.Take(), cmd.Take(a), put("a", 1), cmd.Put(z, zoned))) == [None, None, 1, 2]
-    assert results(machine, batch(2, cmd.Take(z), cmd.Take(), cmd.Take(a))) == [False, False, [a, encode(1)]]
+    assert apply_batch(machine, batch(1, cmd.Take(), cmd.Take(a), put("a", 1), cmd.Put(z, zoned))) == [None, None, 1, 2]
+    assert apply_batch(machine, batch(2, cmd.Take(z), cmd.Take(), cmd.Take(a))) == [False, False, [a, encode(1)]]
     assert list(machine.items) == ["z"] and machine.revision == 3
 
 
 def test_remove_only_what_was_seen() -> None:
     """`Remove` removes a key only if it still has the given revision, and, with `last`, only if it is still the last
     key."""
-    machine = opened()
+    machine = new_state_machine()
     a, b, c = map(encode_key, "abc")
     assert perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 0, True), put("a", 1), put("b", 2)) == [None, None, 1, 2]
     found = perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 2), cmd.Remove(a, 1, True), cmd.Remove(b, 1, True))
@@ -407,7 +407,7 @@ def test_remove_only_what_was_seen() -> None:
 def test_a_key_that_cannot_be_decoded_is_named() -> None:
     """If this release can't decode a key of a stored state, the error shows its bytes and its row, and nothing is
     loaded."""
-    machine = opened()
+    machine = new_state_machine()
     rows = [(1, encode_key("a"), encode(1), 1), (7, b"\xc7\x00\x7f", encode(1), 2)]
     with pytest.raises(EncodingError, match=r"x7f.*in row 7"):
         machine.restore(LoadedState(rows, [], index=2, revision=2, next_position=8))
@@ -416,8 +416,8 @@ def test_a_key_that_cannot_be_decoded_is_named() -> None:
 
 def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
     """`Clear` is one change, and returns the number of keys. Rows recorded before it need not be written."""
-    machine = opened()
-    found = results(machine, batch(1, put("a", 1), put("b", 1), cmd.Clear(), put("b", 2), cmd.Clear(), put("c", 3)))
+    machine = new_state_machine()
+    found = apply_batch(machine, batch(1, put("a", 1), put("b", 1), cmd.Clear(), put("b", 2), cmd.Clear(), put("c", 3)))
     assert found == [1, 2, 2, 4, 1, 6]
     changes = machine.take_changes()
     assert changes.cleared
@@ -426,7 +426,7 @@ def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
 
 def test_many_keys_are_seen_at_once() -> None:
     """While a command stores several keys one by one, readers already see all of them."""
-    machine = holding(put("a", 1), put("x", 1))
+    machine = machine_after(put("a", 1), put("x", 1))
     seen: list[tuple[list[Hashable], list[int], int]] = []
 
     class Watched(dict[Hashable, Item]):
@@ -446,14 +446,14 @@ def test_many_keys_are_seen_at_once() -> None:
 
     machine.items = Watched(machine.items)
     machine.readable = machine.items
-    results(machine, batch(2, cmd.Update([(encode_key(key), encode(2)) for key in "abc"])))
+    apply_batch(machine, batch(2, cmd.Update([(encode_key(key), encode(2)) for key in "abc"])))
     look()
     assert seen == [(["a", "x", "b", "c"], [3, 2, 3, 3], 4)] * 5
 
 
 def test_hidden_keys_go_in_one_step() -> None:
     """While a `Tick` removes hidden keys one by one, readers see none of them, and the right number of keys."""
-    machine = holding(put("x", 1), *(cmd.Expiring(put(key, 1), 5, None) for key in "ab"))
+    machine = machine_after(put("x", 1), *(cmd.Expiring(put(key, 1), 5, None) for key in "ab"))
     seen: list[tuple[list[Hashable], int]] = []
 
     class Watched(dict[Hashable, Item]):
@@ -475,7 +475,7 @@ def test_hidden_keys_go_in_one_step() -> None:
 def test_a_copy_is_repeated_if_the_map_changes_meanwhile() -> None:
     """If the map changes while it is copied, because comparing keys runs Python code, the copy is thrown away and made
     again."""
-    machine = holding(put("a", 1), put("b", 1))
+    machine = machine_after(put("a", 1), put("b", 1))
     changes: list[list[cmd.Operation]] = [[put("a", 2)], [cmd.Delete(encode_key("b")), put("c", 3)]]
 
     class Slow(dict[Hashable, Item]):
@@ -495,7 +495,7 @@ def test_a_copy_is_repeated_if_the_map_changes_meanwhile() -> None:
 
 def test_a_copy_is_not_repeated_after_a_recursion_error() -> None:
     """If there is not enough stack to copy the map, `RecursionError` is raised, instead of trying for ever."""
-    machine = holding(put("a", 1))
+    machine = machine_after(put("a", 1))
     machine.readable = mock.Mock(copy=mock.Mock(side_effect=RecursionError))
     with pytest.raises(RecursionError):
         machine.copy()
@@ -522,7 +522,7 @@ _steps = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3), _ends), max_si
 def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[Any], gather_entries: int) -> None:
     """The state table and the rest of the log give the same state as the whole log, whenever the table is updated and
     the node crashes or restarts."""
-    with pytest.MonkeyPatch.context() as patch, in_memory() as directory:
+    with pytest.MonkeyPatch.context() as patch, directory_in_memory() as directory:
         patch.setattr(state_table, "GATHER_ENTRIES", gather_entries)
         patch.setattr(log, "COMPACT_STEP", 3)
         disk = Disk(directory)

@@ -15,7 +15,7 @@ from replidict.fsm.queues import OtherEntries
 from replidict.fsm.size.growth import ADD_NOTHING, Growth
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.version import LEVEL
-from tests.support.state_machine import apply_next, batch, do, opened, perform
+from tests.support.state_machine import apply_next, apply_operation, batch, new_state_machine, perform
 from tests.support.token_holder import Generator
 
 LEASE = 1
@@ -61,7 +61,7 @@ def test_an_operation_has_its_own_traits(kind):
 
 
 def with_something_of_each_kind():
-    machine = opened()
+    machine = new_state_machine()
     apply_next(machine, cmd.encode(cmd.RaiseLevel(LEVEL)))
     perform(machine, cmd.OpenLease(LEASE, 1000), cmd.Acquire("lock", 99, LEASE, False, 0, False, "", ""))
     perform(machine, *(cmd.PutJob(name, VALUE, 0, 0) for name in NAMES[:2]), cmd.Append("stream/", VALUE, None))
@@ -97,7 +97,7 @@ def test_an_operation_does_only_what_it_declares(kind):
         keys = len(machine.items)
         with suppress(OtherEntries):
             Growth(machine).plan(operation)
-        do(machine, operation)
+        apply_operation(machine, operation)
         parts = [*cmd.parts_of(operation)]
         for what, name in open_things(machine) - was_open:
             openers = [part for part in parts if what in part.traits.opens]

@@ -19,7 +19,7 @@ from replidict.fsm import commands as cmd
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.transactions import DIGITS, add
 from replidict.fsm.values.codec import decode, encode, encode_key
-from tests.support.state_machine import do, holding, inc, opened
+from tests.support.state_machine import apply_operation, increment, machine_after, new_state_machine
 from tests.support.storage import put
 
 KEYS = ["a", "b", "c", 1, True]
@@ -82,7 +82,7 @@ class Model:
 def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -> None:
     """If every check holds, a transaction applies all its writes in order, with one revision. Otherwise it applies
     none. Contents, order, revisions and results are those of the model."""
-    machine = opened()
+    machine = new_state_machine()
     model = Model()
     for wanted, whole_wanted, writes in steps:
         checks: list[tuple[Any, int | None]] = []
@@ -93,11 +93,11 @@ def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -
         whole = {None: None, "as it is": model.revision, "older": model.revision - 1}[whole_wanted]
         made: list[Any] = [
             put(key, argument) if kind == "put"
-            else cmd.Delete(encode_key(key)) if kind == "delete" else inc(key, argument)
+            else cmd.Delete(encode_key(key)) if kind == "delete" else increment(key, argument)
             for kind, key, argument in writes
         ]  # fmt: skip
         operation = cmd.Transact([(encode_key(key), seen) for key, seen in checks], made, whole)
-        assert do(machine, operation) == model.transact(checks, whole, writes)
+        assert apply_operation(machine, operation) == model.transact(checks, whole, writes)
         assert [(key, repr(value), revision) for key, value, revision in content(machine)] == [
             (key, repr(value), revision) for key, (value, revision) in model.content.items()
         ]
@@ -106,9 +106,9 @@ def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -
 
 def test_what_cannot_be_read_changes_nothing() -> None:
     """If a check or a later write has a malformed key, the whole transaction is refused."""
-    machine = opened()
-    assert isinstance(do(machine, cmd.Transact([(b"\xc1", 1)], [put("a", 1)])), str)
-    assert isinstance(do(machine, cmd.Transact([], [put("a", 1), cmd.Put(b"\xc1", b"")])), str)
+    machine = new_state_machine()
+    assert isinstance(apply_operation(machine, cmd.Transact([(b"\xc1", 1)], [put("a", 1)])), str)
+    assert isinstance(apply_operation(machine, cmd.Transact([], [put("a", 1), cmd.Put(b"\xc1", b"")])), str)
     assert content(machine) == []
 
 
@@ -140,10 +140,10 @@ def test_what_cannot_be_read_changes_nothing() -> None:
 def test_sums(present: Any, by: Any, expected: Any) -> None:
     """Sums are Python's for int and float, and exact for Decimal. The new value is stored and returned. A missing key
     counts as the default."""
-    machine = holding(put("n", present))
-    assert do(machine, inc("n", by)) == encode(expected)
+    machine = machine_after(put("n", present))
+    assert apply_operation(machine, increment("n", by)) == encode(expected)
     assert machine.items["n"].value == encode(expected)
-    assert do(machine, inc("absent", by, present)) == encode(expected)
+    assert apply_operation(machine, increment("absent", by, present)) == encode(expected)
 
 
 @pytest.mark.parametrize(
@@ -156,10 +156,10 @@ def test_sums(present: Any, by: Any, expected: Any) -> None:
 def test_other_kinds_are_refused(present: Any, by: Any) -> None:
     """`Increment` refuses values that are not int, float or Decimal, and a float together with a Decimal. Nothing
     changes."""
-    machine = holding(put("n", present))
+    machine = machine_after(put("n", present))
     before = content(machine)
-    assert do(machine, inc("n", by)) is None
-    assert do(machine, cmd.Transact([], [put("a", 1), inc("n", by)])) == encode_key("n")
+    assert apply_operation(machine, increment("n", by)) is None
+    assert apply_operation(machine, cmd.Transact([], [put("a", 1), increment("n", by)])) == encode_key("n")
     assert content(machine) == before and machine.revision == 1
 
 
@@ -178,8 +178,8 @@ def test_other_kinds_are_refused(present: Any, by: Any) -> None:
 )
 def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
     """A sum that would be infinite or need rounding is refused, and nothing changes."""
-    machine = holding(put("n", present))
-    assert do(machine, inc("n", by)) is False
+    machine = machine_after(put("n", present))
+    assert apply_operation(machine, increment("n", by)) is False
     assert machine.items["n"].value == encode(present) and machine.revision == 1
 
 
@@ -197,8 +197,8 @@ def test_a_value_that_this_machine_cannot_read_is_no_number() -> None:
     zoned = pack(msgspec.msgpack.Ext(8, pack([2026, 1, 1, 0, 0, 0, 0, 0, "Nowhere/Never"])))
     with pytest.raises(Exception, match="Nowhere"):
         decode(zoned)
-    machine = holding(cmd.Put(encode_key("n"), zoned))
-    assert do(machine, inc("n")) is None
+    machine = machine_after(cmd.Put(encode_key("n"), zoned))
+    assert apply_operation(machine, increment("n")) is None
 
 
 @contextmanager
@@ -229,8 +229,8 @@ def test_sums_depend_on_nothing_but_the_numbers(present: Any, by: Any) -> None:
     """A sum does not depend on the decimal context or on the limit on the digits of ints."""
     outcomes = []
     for setting in (odd_machine, decimal.localcontext):
-        machine = holding(put("n", present))
-        operation = inc("n", by)
+        machine = machine_after(put("n", present))
+        operation = increment("n", by)
         with setting():
-            outcomes.append((do(machine, operation), machine.items["n"]))
+            outcomes.append((apply_operation(machine, operation), machine.items["n"]))
     assert outcomes[0] == outcomes[1]

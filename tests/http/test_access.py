@@ -21,7 +21,7 @@ from replidict.local_copy.waiting import acting_for
 from tests.support.clusters import QUICK, alone, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import Client, assert_problem, client_of, request, serving
-from tests.support.two_programs import HIDDEN, READABLE, filled, node_and_token, of_others
+from tests.support.two_programs import HIDDEN, READABLE, fill_and_create_token, node_and_token, protected_state
 
 OWN = "the-token-of-the-port"
 
@@ -67,7 +67,7 @@ def bearer(token):
 @pytest.fixture(params=["embedded", "attached", "connected", "connected-none"])
 def both(tmp_path, request):
     """A dict that is filled with the keys of two programs, and the access token of one of them."""
-    with alone(tmp_path, request.param, options=QUICK, timeout=60) as d, filled(d) as token:
+    with alone(tmp_path, request.param, options=QUICK, timeout=60) as d, fill_and_create_token(d) as token:
         yield d, token
 
 
@@ -75,7 +75,7 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
     """Every HTTP route serves what the access token covers, and shows nothing else. Other requests get 403, are logged,
     and change nothing. A forged or revoked token is refused."""
     d, token = both
-    before = of_others(d)
+    before = protected_state(d)
     with client_of(d, token=OWN) as client:
         assert {route.path_format for route in client.app.routes} == ROUTES.keys()
         client.headers |= bearer(token)
@@ -90,7 +90,7 @@ def test_every_route_inside_and_outside_the_prefixes(both, caplog):
         assert client.get(f"/kv?after={READABLE[2]}").json() == {"keys": READABLE[3:], "next": None}
         assert [lock["name"] for lock in client.get("/locks").json()["locks"]] == ["app/lock"]
         assert client.get("/kv/other/key", headers=bearer(OWN)).text == HIDDEN
-        assert of_others(d) == before
+        assert protected_state(d) == before
         forged = token[:-1] + "01"[token[-1] == "0"]
         assert_problem(client.get("/kv", headers=bearer(forged)), "bad-token")
         d.revoke_token("app")

@@ -18,12 +18,12 @@ from selenium.webdriver.common.by import By
 
 from replidict import Options, ReplicatedDict
 from replidict.client import link
-from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
+from tests.support.browser import CHROMIUM, DRIVER, headless_chromium
 from tests.support.clusters import Dict, cluster, credentials, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
 from tests.support.http import port as port
 from tests.support.internals import runner_of
-from tests.support.serving import leader_of, status, three
+from tests.support.serving import leader_of, status, three_served_nodes
 
 pytestmark = [
     pytest.mark.slow,
@@ -81,7 +81,7 @@ class Browser:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[webdriver.Chrome]:
-    with chromium_runs() as driver:
+    with headless_chromium() as driver:
         yield driver
 
 
@@ -110,7 +110,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
     """The page shows the members, the leader and a held lock. When the leader is killed, the page shows the next
     one, without a reload, an error or a request to another host."""
     # With this timeout, a busy machine causes no election. The followers still notice a killed leader at once.
-    with three(tmp_path, flags="--election-timeout 5") as (nodes, urls), tab(chromium) as browser:
+    with three_served_nodes(tmp_path, flags="--election-timeout 5") as (nodes, urls), tab(chromium) as browser:
         leader = leader_of(urls)
         page_node = (leader + 1) % 3
         addresses = [str(status(url)["address"]) for url in urls]

@@ -28,16 +28,16 @@ from tests.support.platforms import needs_linux
 from tests.support.serving import (
     COMMAND,
     Serve,
-    all_closed,
-    code,
     curl,
     environment,
-    is_ready,
+    free_ports,
+    http_status,
+    killed_at_exit,
     leader_of,
-    ports,
     run,
     status,
-    three,
+    three_served_nodes,
+    wait_until_ready,
 )
 
 pytestmark = pytest.mark.slow
@@ -46,9 +46,9 @@ pytestmark = pytest.mark.slow
 @contextmanager
 def solo(root: Path, *arguments: str, host: str = "") -> Iterator[tuple[Serve, int, str]]:
     """Start a node that creates a cluster, and serves HTTP on `host`. Yields the node, its Raft port and its URL."""
-    raft, http = ports(2)
+    raft, http = free_ports(2)
     node = Serve(root, "solo", "--addr", f"localhost:{raft}", "--http", f"{host}:{http}", "--bootstrap", *arguments)
-    with all_closed([node]):
+    with killed_at_exit([node]):
         node.start()
         yield node, int(raft), f"http://127.0.0.1:{http}"
 
@@ -61,7 +61,7 @@ def wait_for_value(url: str, key: str, value: str) -> None:
 def test_the_exercise(tmp_path: Path) -> None:
     """One node creates a cluster and two join. When the leader is killed, the others continue, and after its restart
     every node has every write."""
-    with three(tmp_path) as (nodes, urls):
+    with three_served_nodes(tmp_path) as (nodes, urls):
         assert curl("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == ""
         assert curl(f"{urls[0]}/kv/hello") == "distributed"
         for url in urls:
@@ -70,22 +70,22 @@ def test_the_exercise(tmp_path: Path) -> None:
         leading = leader_of(urls)
         following = [url for number, url in enumerate(urls) if number != leading]
         for number, url in enumerate(following):
-            assert code("-X", "PUT", "-d", f"by a follower {number}", f"{url}/kv/{number}") == 204
+            assert http_status("-X", "PUT", "-d", f"by a follower {number}", f"{url}/kv/{number}") == 204
             assert curl(f"{urls[leading]}/kv/{number}?consistency=linearizable") == f"by a follower {number}"
-        assert code("-X", "DELETE", f"{following[0]}/kv/0") == 204
+        assert http_status("-X", "DELETE", f"{following[0]}/kv/0") == 204
         for url in urls:
-            assert code(f"{url}/kv/0?consistency=linearizable") == 404
+            assert http_status(f"{url}/kv/0?consistency=linearizable") == 404
 
         nodes[leading].end(signal.SIGKILL)
         for url in following:
             assert curl(f"{url}/kv/hello") == "distributed"
-        assert code("-X", "PUT", "-d", "still works", f"{following[0]}/kv/hello?timeout=60") == 204
+        assert http_status("-X", "PUT", "-d", "still works", f"{following[0]}/kv/hello?timeout=60") == 204
         assert curl(f"{following[1]}/kv/hello?consistency=linearizable&timeout=60") == "still works"
 
         nodes[leading].start()
         assert "has a node already" in nodes[leading].log
         wait_for_value(urls[leading], "hello", "still works")
-        is_ready(urls[leading])
+        wait_until_ready(urls[leading])
         assert curl(f"{urls[leading]}/kv") == '{"keys": ["1", "hello"], "next": null}\n'
         states = [status(url) for url in urls]
         assert len({state["cluster_id"] for state in states}) == 1 and len({state["node_id"] for state in states}) == 3
@@ -96,8 +96,10 @@ def test_a_member_may_name_itself_in_join(tmp_path: Path) -> None:
     `--join`."""
     with solo(tmp_path) as (founder, raft, _):
         assert founder.end(signal.SIGTERM) == 0
-    node = Serve(tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{ports(1)[0]}", f"--join=localhost:{raft}")
-    with all_closed([node]):
+    node = Serve(
+        tmp_path, "solo", f"--addr=localhost:{raft}", f"--http=:{free_ports(1)[0]}", f"--join=localhost:{raft}"
+    )
+    with killed_at_exit([node]):
         node.start()
 
 
@@ -105,39 +107,39 @@ def test_peers_beside_a_cluster_are_told_to_join(tmp_path: Path) -> None:
     """If a new node is started with `--peer` for a node that already has a cluster, its log and `status` say to use
     `--join`. With `--join`, the same directory then enters the cluster."""
     with solo(tmp_path) as (_, raft, _):
-        port, http = ports(2)
+        port, http = free_ports(2)
         addresses = f"--addr=localhost:{port}", f"--http=:{http}"
         with_peer = Serve(tmp_path, "new", *addresses, f"--peer=localhost:{raft}")
         with_join = Serve(tmp_path, "new", *addresses, f"--join=localhost:{raft}")
-        with all_closed([with_peer, with_join]):
+        with killed_at_exit([with_peer, with_join]):
             with_peer.start()
             wait_until(lambda: f"join=localhost:{raft}" in with_peer.log, "it has found the cluster")
             assert f"join=localhost:{raft}" in run("status", f"--node=localhost:{port}").stdout
             assert with_peer.end(signal.SIGTERM) == 0
             with_join.start()
-            is_ready(f"http://localhost:{http}")
+            wait_until_ready(f"http://localhost:{http}")
 
 
 def test_a_typo_in_peer_is_corrected(tmp_path: Path) -> None:
     """If `--peer` has a wrong address, `status` shows that the node is waiting for it. After a restart with the right
     address, the same directory forms the cluster."""
-    port, peer, typo, http, peers_http = ports(5)
+    port, peer, typo, http, peers_http = free_ports(5)
     addresses = f"--addr=localhost:{port}", f"--http=:{http}"
     mistaken = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{typo}")
     corrected = Serve(tmp_path, "one", *addresses, f"--peer=localhost:{peer}")
     other = Serve(tmp_path, "two", f"--addr=localhost:{peer}", f"--http=:{peers_http}", f"--peer=localhost:{port}")
-    with all_closed([mistaken, corrected, other]):
+    with killed_at_exit([mistaken, corrected, other]):
         other.start()
         mistaken.start()
         assert re.search(f"waiting for.*localhost:{typo}", run("status", f"--node=localhost:{port}").stdout)
         assert mistaken.end(signal.SIGTERM) == 0
         corrected.start()
-        is_ready(f"http://localhost:{http}")
+        wait_until_ready(f"http://localhost:{http}")
 
 
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
     """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
-    with three(tmp_path) as (nodes, urls):
+    with three_served_nodes(tmp_path) as (nodes, urls):
         for number in (signal.SIGTERM, signal.SIGINT):
             leading = leader_of(urls)
             assert nodes[leading].end(number) == 0
@@ -145,7 +147,7 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
             others = [url for each, url in enumerate(urls) if each != leading]
             assert status(urls[leading]) == {}
             leader_of(others)
-            assert code("-X", "PUT", "-d", number.name, f"{others[0]}/kv/k") == 204
+            assert http_status("-X", "PUT", "-d", number.name, f"{others[0]}/kv/k") == 204
             nodes[leading].start()
             wait_for_value(urls[leading], "k", number.name)
 
@@ -154,10 +156,10 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
 def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
     """A node that can't write to its disk any more exits with status 5, and says what failed."""
     with solo(tmp_path) as (node, _, url):
-        assert code("-X", "PUT", "-d", "kept", f"{url}/kv/small") == 204
+        assert http_status("-X", "PUT", "-d", "kept", f"{url}/kv/small") == 204
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (500_000, 500_000))
         (tmp_path / "large").write_bytes(bytes(1_000_000))
-        assert code("-X", "PUT", "--data-binary", f"@{tmp_path / 'large'}", f"{url}/kv/large") == 500
+        assert http_status("-X", "PUT", "--data-binary", f"@{tmp_path / 'large'}", f"{url}/kv/large") == 500
         assert node.ended() == 5
         assert re.search("^Error: .*solo.replidict", node.log, re.MULTILINE) and "Traceback" not in node.log
         node.start()
@@ -182,7 +184,7 @@ def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None
         else:
             wait_until(lambda: "can't accept connections: Too many open files" in node.log, "it has noticed")
         clients.close()
-        is_ready(url)
+        wait_until_ready(url)
         assert node.log.count("can't accept connections") == (descriptors == 64)
         assert "Traceback" not in node.log and len(node.log) < 2000
 
@@ -194,8 +196,10 @@ def test_secrets_and_tokens(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("a-token-in-a-file\n")
     with solo(tmp_path, "--secret-file", "secret", "--http-token-file", "token", host="0.0.0.0") as (node, _, url):
         os.kill(node.pid, signal.SIGHUP)
-        assert code("-X", "PUT", "-d", "v", f"{url}/kv/k") == 401
-        assert code("-X", "PUT", "-d", "v", "-H", "Authorization: Bearer a-token-in-a-file", f"{url}/kv/k") == 204
+        assert http_status("-X", "PUT", "-d", "v", f"{url}/kv/k") == 401
+        assert (
+            http_status("-X", "PUT", "-d", "v", "-H", "Authorization: Bearer a-token-in-a-file", f"{url}/kv/k") == 204
+        )
     assert "a-token" not in node.log and "a shared" not in node.log
 
 
@@ -234,7 +238,7 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.Signals) -> None:
     """A node that can't reach the cluster that it should join stops at once on SIGTERM or SIGINT."""
-    [raft, http] = ports(2)
+    [raft, http] = free_ports(2)
     with socket.create_server(("localhost", 0)) as silent:
         member = f"localhost:{silent.getsockname()[1]}"
         arguments = f"serve --id n --addr localhost:{raft} --http :{http} --join {member}".split()
@@ -276,7 +280,7 @@ def test_contradictory_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 def test_what_it_refuses(tmp_path: Path, arguments: str, exit_status: int, message: str) -> None:
     """If a node can't be served, the command exits with one message that says why, and creates no database."""
     (tmp_path / "file").write_text("in the way")
-    done = run("serve", "--id", "n", "--bootstrap", *arguments.format(*ports(2)).split(), cwd=tmp_path)
+    done = run("serve", "--id", "n", "--bootstrap", *arguments.format(*free_ports(2)).split(), cwd=tmp_path)
     output = done.stdout + done.stderr
     assert done.returncode == exit_status and "Traceback" not in output, output
     last = output.strip().splitlines()[-1]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.clusters import wait_until
 from tests.support.platforms import needs_many_loopbacks
-from tests.support.serving import Serve, all_closed, code, curl, is_ready, ports, run, status
+from tests.support.serving import Serve, curl, free_ports, http_status, killed_at_exit, run, status, wait_until_ready
 
 
 @pytest.mark.slow
@@ -18,7 +18,7 @@ from tests.support.serving import Serve, all_closed, code, curl, is_ready, ports
 def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
     """Three nodes with the same `--discover` list wait for each other, and say for whom. They form one cluster although
     one is killed meanwhile. A node that has lost its disk rejoins with a new ID and gets the data."""
-    port, *http = ports(4)
+    port, *http = free_ports(4)
     addresses = [f"127.0.0.{number}:{port}" for number in (2, 3, 4)]
     urls = [f"http://localhost:{each}" for each in http]
     variables = {"REPLIDICT_DISCOVER": ",".join(addresses), "REPLIDICT_VOTER_COUNT": "3"}
@@ -27,11 +27,11 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
         for n in range(3)
     ]
     first, second, third = nodes
-    with all_closed(nodes):
+    with killed_at_exit(nodes):
         first.start()
         second.start()
         wait_until(lambda: addresses[2] in curl(f"{urls[0]}/readyz"), "it says for whom it waits")
-        assert (code(f"{urls[0]}/healthz"), code(f"{urls[0]}/readyz")) == (200, 503)
+        assert (http_status(f"{urls[0]}/healthz"), http_status(f"{urls[0]}/readyz")) == (200, 503)
         assert addresses[2] in json.loads(curl(f"{urls[0]}/healthz"))["waiting_for"]
         assert addresses[2] in run("status", "--node", addresses[0]).stdout
         listed = run("members", "--node", addresses[0])
@@ -40,13 +40,13 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
         first.end(signal.SIGKILL)  # at about the moment when the cluster is created
         first.start()
         for url in urls:
-            is_ready(url)
-        assert code("-X", "PUT", "-d", "kept", f"{urls[0]}/kv/key") < 300
+            wait_until_ready(url)
+        assert http_status("-X", "PUT", "-d", "kept", f"{urls[0]}/kv/key") < 300
         old_node_id = status(urls[1])["node_id"]
         second.end(signal.SIGKILL)
         shutil.rmtree(tmp_path / "n1.replidict")
         second.start()
-        is_ready(urls[1])
+        wait_until_ready(urls[1])
         assert "kept" in curl(f"{urls[1]}/kv/key")
         assert status(urls[1])["node_id"] != old_node_id
         assert len({status(url)["cluster_id"] for url in urls}) == 1

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from tests.support.platforms import needs_linux
-from tests.support.serving import ROOT, environment, ports
+from tests.support.serving import ROOT, environment, free_ports
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
 
@@ -28,7 +28,7 @@ def hang(*arguments, **named):
 @contextmanager
 def serving(tmp_path, preparation, until):
     """Yield the process once it has logged `until`, with both ends of the pipe that it logs to."""
-    node, http = ports(2)
+    node, http = free_ports(2)
     program = f"{preparation}\nfrom replidict.cli.main import main\nmain()"
     arguments = f"serve --addr localhost:{node} --http :{http} --bootstrap --data".split()
     reading, writing = os.pipe()

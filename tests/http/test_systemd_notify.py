@@ -12,7 +12,7 @@ import pytest
 from replidict.runtime.systemd import notify
 from tests.support.clusters import free_addresses
 from tests.support.platforms import needs_linux
-from tests.support.serving import Serve, all_closed, code
+from tests.support.serving import Serve, http_status, killed_at_exit
 
 
 def receive_notification(bound: socket.socket) -> list[str]:
@@ -45,14 +45,14 @@ def test_a_node_says_when_it_is_ready_and_when_it_stops(abstract: bool, tmp_path
     node, missing, http = free_addresses(3)
     arguments = ["--addr", node, "--http", http, "--peer", missing]
     serve = Serve(tmp_path, "node1", *arguments, environment={"NOTIFY_SOCKET": address})
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as bound, all_closed([serve]):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as bound, killed_at_exit([serve]):
         bound.bind(address.replace("@", "\0", 1))
         bound.settimeout(60)
         serve.start()
         ready = receive_notification(bound)
         assert ready[0] == "READY=1"
         assert ready[1].startswith(f"STATUS=HTTP on http://{http}")
-        assert code(f"http://{http}/healthz") == 200
-        assert code(f"http://{http}/readyz") == 503
+        assert http_status(f"http://{http}/healthz") == 200
+        assert http_status(f"http://{http}/readyz") == 503
         assert serve.end(signal.SIGTERM) == 0
         assert receive_notification(bound)[0] == "STOPPING=1"

@@ -16,8 +16,8 @@ from replidict.fsm.key_index import KeyIndex
 from replidict.fsm.state_machine import StateMachine
 from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.key_ranges import count_keys, find_together, items_under, keys_in_order, pairs_in_order
-from tests.support.line_interrupts import interrupted
-from tests.support.state_machine import apply_next, do, holding, perform
+from tests.support.line_interrupts import interrupt_at_line
+from tests.support.state_machine import apply_next, apply_operation, machine_after, perform
 from tests.support.storage import put
 
 READS: dict[str, Callable[[StateMachine], Any]] = {
@@ -36,21 +36,21 @@ READS: dict[str, Callable[[StateMachine], Any]] = {
 def _transact(added: list[str], removed: list[str]) -> Callable[[StateMachine], object]:
     """Return a function that removes and adds these keys in one transaction."""
     writes = [*(cmd.Delete(encode_key(key)) for key in removed), *(put(key, 1) for key in added)]
-    return lambda machine: do(machine, cmd.Transact([], writes))
+    return lambda machine: apply_operation(machine, cmd.Transact([], writes))
 
 
 CHANGES: dict[str, Callable[[StateMachine], object]] = {
     "add": _transact(["k1", "k3", "k31", "k9", "k91"], []),
     "remove": _transact([], ["k2", "k4", "k8"]),
     "move": _transact(["k2", "k6", "k3"], ["k2", "k4"]),
-    "clear": lambda machine: do(machine, cmd.Clear()),
+    "clear": lambda machine: apply_operation(machine, cmd.Clear()),
     "hide": lambda machine: machine.hide_expired(10),
 }
 
 
 def _machine() -> StateMachine:
     """Return a machine with an index, in which two keys expire at 10 ms."""
-    machine = holding(*(put(key, 0) for key in ("k2", "a", "k6", "k4", 1, "z", "k7", "k8")))
+    machine = machine_after(*(put(key, 0) for key in ("k2", "a", "k6", "k4", 1, "z", "k7", "k8")))
     expiring = [cmd.Expire(encode_key(key), 5) for key in ("k4", "k8")]
     apply_next(machine, cmd.encode(cmd.TimedBatch(1, 2, 1, expiring)))
     count_keys(machine, "")
@@ -73,7 +73,7 @@ def test_a_read_shows_one_moment(read: Any, change: Any) -> None:
     found = []
     for point in itertools.count():
         machine = _machine()
-        if not interrupted(point, lambda: found.append(read(machine)), partial(change, machine)):  # noqa: B023
+        if not interrupt_at_line(point, lambda: found.append(read(machine)), partial(change, machine)):  # noqa: B023
             break
         assert found[-1] in (before, after)
         assert read(machine) == after
@@ -97,7 +97,7 @@ def test_a_read_sees_all_expired_keys_or_none(name: str) -> None:
     found = []
     for point in itertools.count():
         machine = _machine()
-        if not interrupted(point, hide_and_show, lambda: found.append(read(machine))):  # noqa: B023
+        if not interrupt_at_line(point, hide_and_show, lambda: found.append(read(machine))):  # noqa: B023
             break
         assert found[-1] in (shown, hidden)
     assert hidden in found

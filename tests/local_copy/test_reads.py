@@ -16,7 +16,7 @@ from replidict.fsm import coordination
 from replidict.local_copy.reads import RETRY_PAUSE, QueryRead, Read, Reads, confirm
 from replidict.messages.queries import Count
 from replidict.version import LEVEL
-from tests.support.state_machine import apply_next, opened, perform
+from tests.support.state_machine import apply_next, new_state_machine, perform
 from tests.support.storage import put
 
 
@@ -30,7 +30,7 @@ class Copy:
         """For each request so far, the function that answers it."""
         self.continued: list[Read] = []
         self.wake = Mock()
-        self.machine = opened()
+        self.machine = new_state_machine()
         read_index = SimpleNamespace(ask=self.requests.append)
         consensus: Any = SimpleNamespace(clock=lambda: self.now, state=self.state, read_index=read_index)
         self.reads = Reads(consensus, self.machine.coordination, self.wake)

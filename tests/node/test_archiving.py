@@ -24,7 +24,7 @@ from replidict.runtime.threads import clock
 from replidict.storage.archive import upload
 from tests.support.archives import FragileFolder, Weather, files_in
 from tests.support.clusters import cluster, credentials, free_addresses, leader_of, node_of, open_member, wait_until
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.internals import runner_of
 
 OFTEN = Options(archive_interval=0.05, election_timeout=3.0)
@@ -143,7 +143,7 @@ def test_a_failing_archive_costs_no_write(tmp_path, archive, weather, monkeypatc
         registry = CollectorRegistry()
         registry.register(Collector(nodes[1]))
         assert registry.get_sample_value("replidict_archive_lag_seconds") > 0.3
-        assert " s behind" in out(nodes[2], "status")
+        assert " s behind" in stdout_of(nodes[2], "status")
         weather.error = None
         weather.answers.set()
         wait_until_uploaded(*nodes)

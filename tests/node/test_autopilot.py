@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from replidict import Options, RemovedError, ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from tests.support.clusters import credentials, free_addresses, leader_of, node_of, wait_until, wire_of
-from tests.support.command import inspect, out
+from tests.support.command import inspect, stdout_of
 
 pytestmark = pytest.mark.slow
 
@@ -87,7 +87,7 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     d, lost = machines.a_follower()
     assert [each.address for each in d.members() if each.standby] == [standby]
     assert (d.status().voter_count, d.status().standbys) == (3, (standby,))
-    assert f"{standby}  standby" in out(d, "members") and f"standbys     {standby}" in out(d, "status")
+    assert f"{standby}  standby" in stdout_of(d, "members") and f"standbys     {standby}" in stdout_of(d, "status")
 
     # A voter stops, and the standby replaces it.
     node_id = machines.nodes[lost].status().node_id
@@ -99,9 +99,9 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert promotion.reason == f"{standby} became a voter, because {lost} was closing"
     assert began < promotion.at < time.time()
     for change in d.status().member_changes:
-        assert change.reason in out(d, "members")
+        assert change.reason in stdout_of(d, "members")
         wait_until(lambda line=f"{standby}: {change.reason}": line in caplog.text, "other members log it, too")
-    assert json.loads(out(d, "members", "--json"))["member_changes"][-1]["action"] == "forgotten"
+    assert json.loads(stdout_of(d, "members", "--json"))["member_changes"][-1]["action"] == "forgotten"
 
     # The forgotten node returns with its old directory.
     d["meanwhile"] = 1
@@ -164,7 +164,7 @@ def test_the_founders_are_spread_over_the_zones_which_are_shown(tmp_path):
         wait_until(lambda: {each.address: each.zone for each in d.members()} == zones, "all zones are known", 60)
         assert (d.status().zone, d.status().voter_zones) == ("rack-a", ("rack-a", "rack-b", "rack-c"))
         assert not d.status().member_changes
-        assert out(d, "members").count("rack-a") == 3 and "rack-a, rack-b, rack-c" in out(d, "status")
+        assert stdout_of(d, "members").count("rack-a") == 3 and "rack-a, rack-b, rack-c" in stdout_of(d, "status")
         registry = CollectorRegistry()
         registry.register(Collector(d))
         assert registry.get_sample_value("replidict_zone_voters", {"zone": "rack-b"}) == 1

@@ -9,7 +9,7 @@ import pytest
 
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.storage.last_run import LastRun
-from tests.support.state_machine import opened
+from tests.support.state_machine import new_state_machine
 
 
 class Follower:
@@ -25,7 +25,7 @@ class Follower:
         member = SimpleNamespace(identity=SimpleNamespace(cluster_id="c", node_id="n"), term=2)
         store = SimpleNamespace(member=member, log=self.log)
         engine = SimpleNamespace(clock=lambda: self.seconds, log=self.log, state=SimpleNamespace(term=2))
-        self.clock = ClockKeeper(engine, opened(), LastRun(store, self.directory, "boot", engine.clock))
+        self.clock = ClockKeeper(engine, new_state_machine(), LastRun(store, self.directory, "boot", engine.clock))
 
 
 @pytest.fixture

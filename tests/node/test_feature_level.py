@@ -31,7 +31,7 @@ from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, until
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.internals import copy_of, runner_of
-from tests.support.link import HIGH, LOW, End, refused
+from tests.support.link import HIGH, LOW, End, assert_refused
 from tests.support.wire import MODES, Certificates
 
 
@@ -195,7 +195,7 @@ def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates
 
     caller = End(HIGH, security, called=LOW, meet=refuse if who == "caller" else accept)
     called = End(LOW, security, called=None, meet=refuse if who == "called" else accept)
-    assert refused(caller, called, "version") == "too old"
+    assert assert_refused(caller, called, "version") == "too old"
     assert checked == [(LOW if who == "caller" else HIGH, THIS)]
 
 

@@ -41,7 +41,7 @@ from tests.support.clusters import (
     wire_of,
 )
 from tests.support.internals import copy_of, runner_of
-from tests.support.wire import SECRET, Certificates, given
+from tests.support.wire import SECRET, Certificates, security_arguments
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def assert_settled(nodes: list[Dict]) -> None:
 def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> None:
     """A node that joins with voter=False replicates everything and can write, but stays a learner until it is added as
     a voter."""
-    how = given("secret", certificates)
+    how = security_arguments("secret", certificates)
     (address,) = free_addresses(1)
     with cluster(tmp_path, 2, **how) as nodes, open_joining(tmp_path, address, nodes[1], voter=False, **how) as replica:
         replica["by"] = "the replica"

@@ -13,7 +13,7 @@ from replidict.node.lifecycle import node_runner
 from replidict.runtime import operating_system
 from replidict.storage import last_run
 from tests.support.clusters import node_of
-from tests.support.concurrency import run
+from tests.support.concurrency import run_script
 from tests.support.platforms import needs_linux
 
 pytestmark = pytest.mark.skipif(operating_system.boot_id() is None, reason="this system has no boot id")
@@ -149,7 +149,7 @@ def test_the_leases_of_the_previous_process_end_at_once(tmp_path):
     """When a dict is reopened after a kill -9, the dead process's leased keys and locks are gone, and a new job doesn't
     go to its waiting request. In a copy of the directory they stay, because the process might still be running on the
     original."""
-    assert run(KILLED_WORKER, str(tmp_path / "d")).returncode == -9
+    assert run_script(KILLED_WORKER, str(tmp_path / "d")).returncode == -9
     shutil.copytree(tmp_path / "d", tmp_path / "copy")
     with ReplicatedDict(tmp_path / "copy") as d:
         d["flush"] = 1

@@ -9,7 +9,7 @@ from replidict.fsm import commands as cmd
 from replidict.raft.divergence import check_snapshot
 from replidict.storage import snapshot
 from replidict.storage.directory import DIVERGED
-from tests.support.storage import rig
+from tests.support.storage import open_rig
 
 
 def create_cluster(node, level, origin, keys):
@@ -31,7 +31,7 @@ def test_an_origin_that_an_earlier_release_has_replaced_stops_nobody(tmp_path, l
     """Under an earlier release, a second leader could replace the cluster's origin. A member that still has the first
     origin accepts that leader's snapshot, and is not marked as diverged.
     """
-    with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
+    with open_rig(tmp_path / "member") as member, open_rig(tmp_path / "leader") as leader:
         create_cluster(member, 5, "first", "ab")
         create_cluster(leader, 5, "first", "ab")
         create_cluster(leader, 6, "second", "bc")
@@ -47,7 +47,7 @@ def test_a_second_founding_is_noticed(tmp_path, own_level, level, keys):
     """A member refuses a snapshot from a separately created cluster. It can tell either because the feature levels rule
     out that the origin was replaced, or because the data differs.
     """
-    with rig(tmp_path / "member") as member, rig(tmp_path / "leader") as leader:
+    with open_rig(tmp_path / "member") as member, open_rig(tmp_path / "leader") as leader:
         create_cluster(member, own_level, "first", "ab")
         create_cluster(leader, level, "second", keys)
         with pytest.raises(StorageError, match="another cluster that was created"):

@@ -18,9 +18,9 @@ from replidict.local_copy.proposals import Write
 from replidict.local_copy.reads import Read
 from replidict.messages.peer_messages import AddMember, ConfirmLeader, MembersAre, Message
 from replidict.options import Options
-from tests.simulator.member_scenarios import made
+from tests.simulator.member_scenarios import complete_change
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 
 def test_what_runs_of_pysyncobj() -> None:
@@ -37,11 +37,11 @@ def test_what_runs_of_pysyncobj() -> None:
         cluster.start()
         sys.setprofile(profile)
         try:
-            first = a_leader(cluster)
+            first = wait_for_leader(cluster)
             put(first, 1)
-            made(cluster, AddMember("n4:7000", voter=False))
+            complete_change(cluster, AddMember("n4:7000", voter=False))
             first.crash()
-            put(a_leader(cluster), 2)
+            put(wait_for_leader(cluster), 2)
         finally:
             sys.setprofile(None)
     assert {name for name in ran if not name.startswith(("Transport.", "Node."))} == set()
@@ -54,7 +54,7 @@ def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replidict.raft.engine, "APPLY_BYTES", 5_000)
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
         follower.crash()
         for number in range(20):
@@ -81,7 +81,7 @@ def test_few_writes_wait_for_many_in_flight() -> None:
     """While writes are in flight, the next batch is sent only once it has as many writes, or they are answered."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         assert leader.node is not None
         first = put(leader, 0)
         until(cluster, lambda: first.answered, "the session is open")
@@ -99,7 +99,7 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
     """If the follower that the leader asks first is silent, the others are asked long before the next heartbeat."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         assert leader.node is not None
         node = leader.node
         asked = list[str]()
@@ -132,7 +132,7 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
     """Members tell each other their election timeouts. The leader has no lease while it doesn't know one of them."""
     with new_cluster(1, 3, Options(lease_reads=True)) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         assert leader.node is not None
         engine = leader.node.engine
         until(cluster, lambda: engine.read_index.lease_until > leader.clock(), "it has a lease")
@@ -151,7 +151,7 @@ def test_a_leader_steps_down_if_it_has_missed_a_configuration(is_in_log: bool) -
     """
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         written = put(leader, 1)
         until(cluster, lambda: written.answered, "the leader has committed an entry")
         assert leader.node is not None
@@ -173,7 +173,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
     that only when it has no leader (4.1)."""
     with new_cluster(6, 3, Options()) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
         assert leader.node is not None and follower.node is not None
         foreign_members = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])

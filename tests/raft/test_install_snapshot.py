@@ -44,10 +44,10 @@ from replidict.storage.store import Store
 from replidict.transport.tcp_transport import NoTransport
 from tests.simulator import limits
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader
 from tests.simulator.scenarios import put as write
+from tests.simulator.scenarios import wait_for_leader
 from tests.support.clusters import Dict, free_addresses, no_descriptor_left, node_of, open_member, wait_until
-from tests.support.storage import execute, put, rig
+from tests.support.storage import execute, open_rig, put
 
 ADDRESSES = ["a:1", "b:1", "c:1"]
 CHUNK = 5000
@@ -142,10 +142,10 @@ class Source:
         self.made: list[snapshot.Snapshot] = []
         self.contents: list[dict[Any, Any]] = []
         for number in range(2):
-            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
+            with open_rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
                 leader.perform(*[put(f"k{each}", f"{number} {'x' * 200}") for each in range(100 + number)])
                 content = leader.content()
-            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
+            with open_rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as leader:
                 self.made.append(snapshot.create(leader.store.file.uri, root / f"snapshot{number}"))
                 self.contents.append(content)
 
@@ -485,7 +485,7 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
     """
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
     free = disk_space.RESERVE - 1
-    with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as node:
+    with open_rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as node:
         with monkeypatch.context() as patched:
             patched.setattr(disk_space, "reserve_of", lambda folder: (free, disk_space.RESERVE))
             with pytest.raises(ReplidictError, match="the node reserves 8 MiB"):
@@ -632,9 +632,9 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
     # The leader waits as long as the sending took. Small chunks make that longer than the silence and a reconnection.
     small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "CHUNK_BYTES", 300)]
     settings = [(install_snapshot, "GIVE_UP_AFTER", 2)]
-    with limits.in_force([*slow, *small, *settings]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+    with limits.patched_limits([*slow, *small, *settings]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
         numbers = count()
 
@@ -676,9 +676,9 @@ def test_a_follower_without_room_does_not_fill_the_leaders_disk(
     """While a follower's disk has no room for a snapshot, the leader's log grows to a few times the snapshot's size, or
     until its own disk is full, but no further. The follower gets a snapshot when there is room."""
     small = [(log, "LOG_RETAIN_BYTES", 10_000), (state_table, "GATHER_ENTRIES", 8)]
-    with limits.in_force(small), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+    with limits.patched_limits(small), new_cluster(1, 3, Options(log_retain=20)) as cluster:
         cluster.start()
-        leader = a_leader(cluster)
+        leader = wait_for_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not leader)
         follower.crash()
         numbers = count()

@@ -21,7 +21,7 @@ from replidict.raft.install_snapshot import GIVE_UP_AFTER, OUTGOING, RETRY_PAUSE
 from replidict.runtime.threads import Call
 from replidict.storage import log, snapshot
 from tests.support.raft_parts import TIMEOUT, AtOnce, Parts, address
-from tests.support.storage import rig
+from tests.support.storage import open_rig
 
 CHUNK = 100
 TERM = 2
@@ -32,7 +32,7 @@ def a(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Parts]:
     """The leader of `TERM`. Its log is compacted, and it has just sent `b` the first two chunks of a snapshot."""
     monkeypatch.setattr(install_snapshot, "CHUNK_BYTES", CHUNK)
     monkeypatch.setattr(install_snapshot, "WINDOW_CHUNKS", 2)
-    with rig(tmp_path, founders=[address(name) for name in "abc"]) as disk:
+    with open_rig(tmp_path, founders=[address(name) for name in "abc"]) as disk:
         disk.put("k", 1)
         disk.store.tidy()
         a = Parts(disk.store, tmp_path)

@@ -26,7 +26,7 @@ from replidict.storage.directory import Directory
 from replidict.transport import sockets as transport_sockets
 from replidict.transport import unix
 from tests.support.clusters import free_addresses, standing_still, wait_until
-from tests.support.concurrency import run
+from tests.support.concurrency import run_script
 from tests.support.internals import copy_of
 
 
@@ -221,7 +221,7 @@ def test_a_node_keeps_working_while_a_fork_waits_for_another_thread(
 
 def test_a_signal_during_a_fork_leaves_no_lock_held() -> None:
     """If a `KeyboardInterrupt` is raised in the hooks after a fork, other threads can still open sockets afterwards."""
-    done = run("""
+    done = run_script("""
 import _thread, os, socket, threading
 os.register_at_fork(after_in_parent=_thread.interrupt_main)
 from replidict.runtime.fork_hooks import open_closed_in_child

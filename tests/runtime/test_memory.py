@@ -13,7 +13,7 @@ import pytest
 
 from replidict.runtime import memory
 from replidict.runtime.memory import cgroup_limits, memory_limit
-from tests.support.concurrency import run
+from tests.support.concurrency import run_script
 
 V1 = "cgroup cgroup rw,memory"
 V2 = "cgroup2 cgroup2 rw"
@@ -74,7 +74,7 @@ def test_memory_that_is_used_is_not_left() -> None:
         "resource.setrlimit(resource.RLIMIT_DATA, (400 << 20, 400 << 20)); "
         "before = memory_left(); used = bytes(100 << 20); print(before >> 20, memory_left() >> 20)"
     )
-    before, after = map(int, run(script).stdout.split())
+    before, after = map(int, run_script(script).stdout.split())
     assert 200 < before < 400 and 99 <= before - after <= 102
 
 

@@ -12,7 +12,7 @@ from replidict.cli.options import PATH
 from replidict.contrib.opened import completed
 from replidict.runtime.paths import expand_home
 from tests.support.clusters import QUICK, free_addresses
-from tests.support.command import out
+from tests.support.command import stdout_of
 
 
 @pytest.fixture
@@ -49,11 +49,11 @@ def test_the_command(home):
     (home / "secret").write_text("known to no other user")
     (home / "settings.json").write_text('{"k": 1}')
     with ReplicatedDict(home / "app", address=address, secret="known to no other user", options=QUICK) as d:
-        out(address, "import", "~/settings.json", "--secret-file=~/secret")
-        out(address, "backup", "~/backup", REPLIDICT_SECRET_FILE="~/secret")
+        stdout_of(address, "import", "~/settings.json", "--secret-file=~/secret")
+        stdout_of(address, "backup", "~/backup", REPLIDICT_SECRET_FILE="~/secret")
         assert d["k"] == 1
-    out(address, "restore", "~/backup", "~/restored")
-    out(address, "inspect", "~/restored")
+    stdout_of(address, "restore", "~/backup", "~/restored")
+    stdout_of(address, "inspect", "~/restored")
     assert not os.listdir()
     # No parameter uses one of click's own path types, which would not expand it.
     types = {type(each.type) for command in main.commands.values() for each in command.params}

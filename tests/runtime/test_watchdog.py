@@ -12,9 +12,9 @@ from replidict import OutcomeUnknown, ReplicatedDict, StorageError
 from replidict.http import asgi
 from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
 from tests.support.clusters import wait_until
-from tests.support.hanging_disk import hanging, hurry_watchdog
+from tests.support.hanging_disk import hanging_commit, hurry_watchdog
 from tests.support.processes import stop
-from tests.support.share import opened, running
+from tests.support.share import node_pid, open_shared
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_wa
     """
     with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
         d["k"] = 1
-        with hanging(d):
+        with hanging_commit(d):
             with pytest.raises(OutcomeUnknown):
                 d.set("k", 2, timeout=0.5)
             with pytest.raises(StorageError, match="stuck"):
@@ -81,7 +81,7 @@ def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog
     """`close` returns while the disk hangs, and logs that. The node finishes closing when the disk responds again."""
     d = ReplicatedDict(tmp_path)
     d["k"] = 1
-    with hanging(d):
+    with hanging_commit(d):
         with pytest.raises(OutcomeUnknown):
             d.set("k", 2, timeout=0.5)
         closing = threading.Thread(target=d.close)
@@ -99,9 +99,9 @@ def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
     recovers when the node continues.
     """
     monkeypatch.setattr("replidict.runtime.watchdog.STUCK_AFTER", 2.0)
-    with opened(tmp_path / "d") as d:
+    with open_shared(tmp_path / "d") as d:
         d["k"] = 1
-        node = running(tmp_path / "d")
+        node = node_pid(tmp_path / "d")
         stop(node)
         try:
             wait_until(lambda: d.status().stuck_on == "process", "it has noticed")

@@ -12,7 +12,7 @@ from replidict.runtime.operating_system import open_secret
 from replidict.storage.archive.urls import place_at
 from replidict.testing.cluster import free_addresses
 from replidict.transport import loopback
-from tests.support.share import opened
+from tests.support.share import open_shared
 
 YEAR = 365 * 86_400
 
@@ -21,7 +21,7 @@ def test_durations_may_exceed_the_systems_longest_wait(tmp_path):
     """Timeouts and delays of a year work, although Windows can't wait for more than 49 days, or 24 on a socket."""
     (address,) = free_addresses(1)
     with (
-        opened(tmp_path, address=address, timeout=YEAR) as shared,
+        open_shared(tmp_path, address=address, timeout=YEAR) as shared,
         ReplicatedDict.connect(address, timeout=YEAR) as connected,
     ):
         for d in (shared, connected):
@@ -63,7 +63,7 @@ def test_other_users_cannot_read_the_key(tmp_path, was_copied):
     """Apart from the system, the administrators and the file's owner, only one user has access."""
     if was_copied:
         (tmp_path / loopback.NAME).touch()
-    with opened(tmp_path):
+    with open_shared(tmp_path):
         assert len(permitted(tmp_path / loopback.NAME) - {"SY", "BA", "OW", "S-1-3-4"}) == 1
 
 

@@ -16,8 +16,8 @@ from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.member_scenarios import change, made
-from tests.simulator.scenarios import a_leader, leader, put, until, without_handovers
+from tests.simulator.member_scenarios import complete_change, request_change
+from tests.simulator.scenarios import leader, put, until, wait_for_leader, without_handovers
 
 REPLACE_AFTER = 15.0
 FORGET_AFTER = 25.0
@@ -56,7 +56,7 @@ def start(
     until(cluster, lambda: members(cluster).autopilot is not None, "the cluster adopts voter_count")
     joined = [join(cluster, f"s{number}:7000", voter_count=voter_count) for number in range(standbys)]
     wait(cluster, 6)
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     return first, [machine for machine in founders if machine is not first], joined
 
 
@@ -65,7 +65,7 @@ def ask_to_join(cluster: Cluster, wanted: AddMember, seconds: float) -> tuple[Ve
     deadline = cluster.loop.now + seconds
     answer = ("later", "no leader")
     while cluster.loop.now < deadline and answer[0] not in ("done", "never"):
-        answers = [] if (machine := leader(cluster)) is None else change(machine, wanted)
+        answers = [] if (machine := leader(cluster)) is None else request_change(machine, wanted)
         wait(cluster, 0.2)
         answer = answers[0] if answers else answer
     return answer
@@ -83,7 +83,7 @@ def wipe(cluster: Cluster, address: str) -> Machine:
     return machine
 
 
-def enter(cluster: Cluster, machine: Machine, seconds: float) -> bool:
+def try_to_join(cluster: Cluster, machine: Machine, seconds: float) -> bool:
     """Let a machine with an empty disk ask to join, and start its node if it is admitted in time."""
     node_id = machine.disk.node_id
     wanted = AddMember(machine.address, machine.voter, node_id, machine.voter_count or 0)
@@ -109,7 +109,7 @@ def join(
     machine.voter_count = voter_count
     machine.zone = zone
     machine.leader_priority = priority
-    expect(cluster, enter(cluster, machine, 10), f"{address} joins")
+    expect(cluster, try_to_join(cluster, machine, 10), f"{address} joins")
     return machine
 
 
@@ -150,7 +150,7 @@ def hand_over(cluster: Cluster, to: Machine) -> None:
         if (machine := leader(cluster)) is to:
             return
         if machine is not None:
-            change(machine, TransferTo(to.address))
+            request_change(machine, TransferTo(to.address))
         wait(cluster, 0.2)
     raise Violation("scenario", f"{to.address} does not take over")
 
@@ -160,7 +160,7 @@ def write(cluster: Cluster, machine: Machine) -> None:
     until(cluster, lambda: done.answered and done.error is None, f"a write on {machine.address}")
 
 
-def outage(cluster: Cluster, rng: random.Random) -> Callable[[], None]:
+def begin_outage(cluster: Cluster, rng: random.Random) -> Callable[[], None]:
     """Begin a random fault that may make members silent, and return the function that ends it. Let it last for
     less or more than `replace_after` and `forget_after`."""
     running = [machine for machine in cluster.machines.values() if machine.reachable]
@@ -296,7 +296,7 @@ def no_standby_is_fit(cluster: Cluster) -> None:
     )
     write(cluster, first)
     wait(cluster, 1)
-    change(first, RemoveMember(goes.address))
+    request_change(first, RemoveMember(goes.address))
     wait(cluster, 5)
     expect(cluster, len(members(cluster).voters) == 2, "two voters are left")
     cluster.network.filter = None
@@ -348,7 +348,7 @@ def voter_count_binds_every_leader(cluster: Cluster) -> None:
 def discover_is_adopted_and_dropped(cluster: Cluster) -> None:
     """A cluster adopts `voter_count` once the last voter uses `discover`, and drops it once no member does."""
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     for machine in list(cluster.machines.values()):
         expect(cluster, members(cluster).autopilot is None, "the cluster is as before")
         restart(cluster, machine, 3)
@@ -407,10 +407,10 @@ def removed_members_stay_out(cluster: Cluster) -> None:
     _, _, (early, late) = start(cluster, standbys=2)
     early.crash()
     late.crash()
-    made(cluster, RemoveMember(early.address))
+    complete_change(cluster, RemoveMember(early.address))
     wait(cluster, FORGET_AFTER + 3)
     expect(cluster, actions(cluster, late) == ["forgotten"], "the other one is forgotten")
-    made(cluster, RemoveMember(late.address))
+    complete_change(cluster, RemoveMember(late.address))
     early.start()
     late.start()
     until(cluster, lambda: early.removed and late.removed, "both stop")

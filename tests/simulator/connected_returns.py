@@ -5,7 +5,7 @@ from __future__ import annotations
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, wait
-from tests.simulator.connected_scenarios import put_through, started
+from tests.simulator.connected_scenarios import put_through, start_with_listeners
 from tests.simulator.scenarios import until
 
 MTU = 1400
@@ -13,7 +13,7 @@ MTU = 1400
 
 def a_given_node_fails(cluster: Cluster) -> None:
     """Its processes go to the other given node, and not to the third member."""
-    listeners, first, follower = started(cluster)
+    listeners, first, follower = start_with_listeners(cluster)
     given = [first.address, follower.address]
     processes = [ConnectedProcess(listeners, f"c{number}", given, copy=()) for number in range(12)]
     wait(cluster, 2.0)
@@ -25,7 +25,7 @@ def a_given_node_fails(cluster: Cluster) -> None:
 
 def all_given_nodes_are_cut_off(cluster: Cluster) -> None:
     """They accept the process, but have no leader. It finds the majority, and stays there."""
-    listeners, first, _ = started(cluster)
+    listeners, first, _ = start_with_listeners(cluster)
     given = [address for address in cluster.machines if address != first.address][:2]
     process = ConnectedProcess(listeners, "client", given, copy=())
     wait(cluster, 2.0)
@@ -41,7 +41,7 @@ def all_given_nodes_are_cut_off(cluster: Cluster) -> None:
 
 def _moves_while_large_writes_are_lost(cluster: Cluster, copy: tuple[str, ...] | None, seconds: int) -> int:
     """The given node passes every trial, because small messages reach it."""
-    listeners, _, follower = started(cluster)
+    listeners, _, follower = start_with_listeners(cluster)
     process = connected(listeners, follower.address, copy=copy)
     cluster.network.mtu[process.name, follower.address] = MTU
     for number in range(seconds // 2):

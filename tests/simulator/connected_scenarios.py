@@ -15,7 +15,7 @@ from replidict.local_copy.reads import Read
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 RATE = 20_000.0
 """A bandwidth in bytes per second."""
@@ -24,11 +24,11 @@ LARGE = 400_000
 """The size of a value that takes twice the ttl of a lock to send."""
 
 
-def started(cluster: Cluster):
+def start_with_listeners(cluster: Cluster):
     """Start the cluster. Returns its `Listeners`, its leader and a follower."""
     listeners = Listeners(cluster)
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     return listeners, first, next(each for each in cluster.machines.values() if each is not first)
 
 
@@ -52,7 +52,7 @@ def _keeps(request) -> None:
 
 def new_processes_avoid_old_copies(cluster: Cluster) -> None:
     """One node is cut off, and later far behind. No new process shows its copy, although some are given only it."""
-    listeners, first, odd = started(cluster)
+    listeners, first, odd = start_with_listeners(cluster)
     for key in ("cut off", "behind"):
         if key == "cut off":
             cluster.network.block(both_ways(odd.address, cluster.machines))
@@ -71,7 +71,7 @@ def new_processes_avoid_old_copies(cluster: Cluster) -> None:
 
 def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
     """The node has a leader and answers promptly, but its line to the leader is too slow."""
-    listeners, first, slow = started(cluster)
+    listeners, first, slow = start_with_listeners(cluster)
     process = connected(listeners, slow.address)
     request = hold_lock(cluster, process)
     _slow_down(cluster, slow.address)
@@ -87,7 +87,7 @@ def a_process_leaves_a_node_that_falls_behind(cluster: Cluster) -> None:
 
 
 def _on_a_slow_line(cluster: Cluster):
-    listeners, first, follower = started(cluster)
+    listeners, first, follower = start_with_listeners(cluster)
     process = connected(listeners, follower.address)
     request = hold_lock(cluster, process)
     cluster.network.bandwidth |= dict.fromkeys(both_ways(process.name, [follower.address]), RATE)
@@ -141,7 +141,7 @@ def twin_of(cluster: Cluster) -> Iterator[Cluster]:
 
 def _restarted_after(cluster: Cluster, seconds: float):
     """Start a cluster, and restart it. Two clusters of the same seed are equal until then, as after a rollback."""
-    listeners, *_ = started(cluster)
+    listeners, *_ = start_with_listeners(cluster)
     process = connected(listeners, next(iter(cluster.machines)))
     write = put_through(process, "before")
     until(cluster, lambda: write.answered, "it has a session")
@@ -157,12 +157,12 @@ def _restarted_after(cluster: Cluster, seconds: float):
 def _roll_back(cluster: Cluster, writes: int, *, through_a_lagging_node: bool = False) -> None:
     _, process = _restarted_after(cluster, 1.0)
     for number in range(5):
-        put(a_leader(cluster), number, key="lost")
+        put(wait_for_leader(cluster), number, key="lost")
         wait(cluster, 0.2)
     with twin_of(cluster) as older:
         listeners, stays = _restarted_after(older, 1.5)
         stays.paused = True
-        first = a_leader(older)
+        first = wait_for_leader(older)
         lagging = next(address for address in older.machines if address != first.address)
         if through_a_lagging_node:
             older.network.block(both_ways(process.name, older.machines.keys() - {lagging}))

@@ -9,15 +9,15 @@ from replidict.local_copy.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import ConnectedProcess, both_ways, connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, started, twin_of
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.connected_scenarios import put_through, start_with_listeners, twin_of
+from tests.simulator.scenarios import until, wait_for_leader
 
 TTL = 10.0
 
 
 def _warmed_up(cluster: Cluster, copy: tuple[str, ...] | None) -> ConnectedProcess:
     """Return a process that has a session, and an idle lease for locks."""
-    listeners, first, _ = started(cluster)
+    listeners, first, _ = start_with_listeners(cluster)
     process = connected(listeners, first.address, copy=copy)
     release = process.copy.locks.release(hold_lock(cluster, process), lambda: None)
     until(cluster, lambda: release.answered, "it has released the lock")
@@ -48,7 +48,7 @@ def _both_write(cluster: Cluster, copy: tuple[str, ...] | None, *, after: float,
     writes.append(put_through(original, "original again"))
     until(cluster, lambda: writes[1].answered, "the original's write is answered")
     wait(cluster, 0.5)
-    machine = a_leader(cluster).node.machine
+    machine = wait_for_leader(cluster).node.machine
     if any(write.error for write in writes) or None in map(machine.find, ["original", "twin", "original again"]):
         raise Violation("own results", "a process has taken the confirmation of its twin")
 
@@ -65,7 +65,7 @@ def a_twin_finds_a_gap_in_the_wall_clock(cluster: Cluster) -> None:
 
 def a_write_is_in_flight_when_an_era_ends(cluster: Cluster) -> None:
     """It is applied once, and before the next write. The old session is closed."""
-    listeners, first, follower = started(cluster)
+    listeners, first, follower = start_with_listeners(cluster)
     process = connected(listeners, follower.address, copy=())
     one = encode(1)
     writes = [Write(cmd.Increment(encode_key("n"), one, encode(0)), 16, lambda: None) for _ in range(3)]

@@ -7,13 +7,13 @@ from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 
 def _started(cluster: Cluster) -> list[Machine]:
     """Start the cluster, and wait until all members are connected. Returns the machines, the leader first."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     machines = [first, *(machine for machine in cluster.machines.values() if machine is not first)]
     until(cluster, lambda: all(len(_connected(m)) == len(machines) - 1 for m in machines), "all are connected")
     _wait(cluster, 0.1)

@@ -12,7 +12,7 @@ from replidict.messages.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster, cluster_of
-from tests.simulator.scenarios import _around, a_leader, leader, until
+from tests.simulator.scenarios import _around, leader, until, wait_for_leader
 
 
 def _set(machine: Machine, key: str, ttl: float) -> None:
@@ -45,7 +45,7 @@ def _passes(machine: Machine, request: LockRequest) -> bool:
 def a_follower_that_says_what_time_it_is(cluster: Cluster) -> None:
     """A follower proposes a `Tick`, and nothing expires."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     assert follower.node is not None
     _set(follower, "key", 900.0)
@@ -60,7 +60,7 @@ def a_follower_that_says_what_time_it_is(cluster: Cluster) -> None:
 def leaders_that_come_and_go(cluster: Cluster) -> None:
     """A key with a ttl of six seconds is gone after nine, although the leader crashes every two seconds."""
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     _set(next(iter(cluster.machines.values())), "key", 6.0)
     began = cluster.loop.now
     while cluster.loop.now < began + 9.0:
@@ -83,7 +83,7 @@ def an_answer_that_takes_long(cluster: Cluster) -> None:
     The answer to its last renewal took nearly an election timeout. Then the holder was cut off.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     holder, other = (machine for machine in cluster.machines.values() if machine is not first)
     held = _ask(holder, "lock", 3.0)
     until(cluster, lambda: held.state is RequestState.HELD, "it is held")
@@ -106,7 +106,7 @@ def an_answer_that_takes_long(cluster: Cluster) -> None:
 def one_that_leaves_the_line(cluster: Cluster) -> None:
     """If a waiter gives up, the holder keeps the lock, and the next one in the queue continues to wait."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     holder, other = (machine for machine in cluster.machines.values() if machine is not first)
     held = _ask(holder, "lock", 60.0)
     until(cluster, lambda: held.state is RequestState.HELD, "it is held")

@@ -15,7 +15,7 @@ from replidict.storage.directory import FILE_NAME, JOINING, InitialState
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Crash, Machine, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 FILE_CHANGES = "write_record", "write_atomically", "set_aside", "remove"
 
@@ -24,13 +24,13 @@ def start(cluster: Cluster) -> tuple[Machine, list[Machine]]:
     """Start the founders, and wait until each has a key and could repair itself. Returns the leader and the others."""
     machines = list(cluster.machines.values())
     cluster.start()
-    put(a_leader(cluster), -1)
+    put(wait_for_leader(cluster), -1)
     until(
         cluster,
         lambda: all((each.directory / MEMBER).exists() and each.node.machine.revision for each in machines),
         "all can repair themselves",
     )
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     return first, [each for each in machines if each is not first]
 
 

@@ -20,7 +20,7 @@ from replidict.storage.directory import DIVERGED
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 WITHIN = 10.0
 """How soon after a write a node that differs must stop, in simulated seconds."""
@@ -29,10 +29,10 @@ WITHIN = 10.0
 def _some_content(cluster: Cluster) -> tuple[Machine, list[Machine]]:
     """Start a cluster and store a few keys. Returns the leader and the other machines."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     writes = [put(first, number, key=f"key {number}") for number in range(5)]
     until(cluster, lambda: all(write.result is not None for write in writes), "the keys are stored")
-    return a_leader(cluster), [machine for machine in cluster.machines.values() if machine is not first]
+    return wait_for_leader(cluster), [machine for machine in cluster.machines.values() if machine is not first]
 
 
 def _change_a_row(db: sqlite3.Connection, rng: random.Random) -> None:
@@ -84,7 +84,7 @@ def _is_found(cluster: Cluster, odd: Sequence[Machine]) -> None:
     for machine in odd:
         if not (machine.directory / DIVERGED).exists():
             raise Violation("divergence", f"{machine.address} stopped and left no note")
-    a_leader(cluster)
+    wait_for_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 5)
     if stopped := [machine.address for machine in well if machine.node is None]:
         raise Violation("divergence", f"{stopped} stopped, too")
@@ -171,7 +171,7 @@ def nobody_differs_under_load(cluster: Cluster) -> None:
     cluster.network.delay = (0.001, 0.03)
     _some_content(cluster)
     machines = list(cluster.machines.values())
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     for number in range(100, 900):
         put(first, number, key=f"key {number % 7}")  # a follower that forwards writes would learn of commits at once
         cluster.loop.run_until(cluster.loop.now + 0.01)

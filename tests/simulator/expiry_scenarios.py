@@ -13,7 +13,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_watches import LEASED
 from tests.simulator.checked_cluster import Cluster, cluster_of
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.scenarios import until, wait_for_leader
 
 OUTAGE = 100.0
 
@@ -42,7 +42,7 @@ def _lease(machine: Machine, ttl: float = 900.0) -> HeldLease:
 
 def _outage(cluster: Cluster) -> list[Machine]:
     """Kill all nodes, and let `OUTAGE` seconds pass."""
-    a_leader(cluster)
+    wait_for_leader(cluster)
     machines = list(cluster.machines.values())
     for machine in machines:
         machine.crash()
@@ -53,23 +53,23 @@ def _outage(cluster: Cluster) -> list[Machine]:
 def all_nodes_are_down_for_a_while(cluster: Cluster) -> None:
     """A key whose time ran out during an outage expires as soon as there is a leader. Another one doesn't."""
     cluster.start()
-    _store(a_leader(cluster), ["brief"], OUTAGE - 1)
-    _store(a_leader(cluster), ["long"], OUTAGE + 20)
+    _store(wait_for_leader(cluster), ["brief"], OUTAGE - 1)
+    _store(wait_for_leader(cluster), ["long"], OUTAGE + 20)
     _outage(cluster)
     cluster.start()
     _pass(cluster, 3.0)
-    if list(a_leader(cluster).node.machine.items) != ["long"]:
+    if list(wait_for_leader(cluster).node.machine.items) != ["long"]:
         raise Violation("never late", "the outage did not count")
 
 
 def disks_move_to_machines_that_have_run_longer(cluster: Cluster) -> None:
     """The clocks of the new machines are a day ahead, and nothing expires."""
     cluster.start()
-    _store(a_leader(cluster), ["key"], 900.0)
+    _store(wait_for_leader(cluster), ["key"], 900.0)
     for machine in _outage(cluster):
         machine.reboot(machine.clock() + 86_400)
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     _pass(cluster, 3.0)
 
 
@@ -77,18 +77,18 @@ def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = Tru
     """After an outage, one node has counted it and the others, which were rebooted, have not. A key is stored under one
     of the others. Then the first node becomes the leader, and the key must not expire."""
     cluster.start()
-    _store(a_leader(cluster), ["long"], 900.0)
+    _store(wait_for_leader(cluster), ["long"], 900.0)
     ahead, *others = _outage(cluster)
     for machine in others:
         machine.reboot(10.0)
         machine.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     boot_id = ahead.boot_id
     record = ahead.directory / last_run.NAME
     recorded = record.read_bytes()
     ahead.boot_id = boot_id if records else None
     ahead.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     (third,) = set(others) - {first}
     third.crash()  # its log will be too short for it to be elected
     _store(first, ["key"], OUTAGE / 2)
@@ -100,7 +100,7 @@ def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = Tru
             record.write_bytes(recorded)  # an older release leaves the file as it is
         ahead.start()
     third.start()
-    assert a_leader(cluster) is ahead
+    assert wait_for_leader(cluster) is ahead
     _pass(cluster, 3.0)
 
 
@@ -122,11 +122,11 @@ def a_release_that_records_no_time_runs_in_between(cluster: Cluster) -> None:
 def a_process_with_a_lease_is_restarted(cluster: Cluster) -> None:
     """Its lease ends at once, and that of another process goes on."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     restarted, other = (machine for machine in cluster.machines.values() if machine is not first)
     dead = _lease(restarted)
     alive = _lease(other)
-    a_leader(cluster)
+    wait_for_leader(cluster)
     restarted.crash()
     restarted.start()
     _pass(cluster, 3.0)
@@ -140,7 +140,7 @@ def a_process_with_a_lease_is_restarted(cluster: Cluster) -> None:
 def many_keys_expire_together(cluster: Cluster) -> None:
     """They are gone within a second, and a linearizable read that begins meanwhile sees none of them."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     node = next(machine for machine in cluster.machines.values() if machine is not first).node
     count = 5 * PER_ENTRY_MAX
     _store(first, [f"key {number}" for number in range(count)], 1.0)
@@ -155,10 +155,10 @@ def many_keys_expire_together(cluster: Cluster) -> None:
 def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
     """It finds all the `Tick` entries in its log at once, and still applies only a piece at a time."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     _store(first, [f"key {number}" for number in range(3 * PER_ENTRY_MAX)], 1.0)
-    a_leader(cluster)
+    wait_for_leader(cluster)
     follower.crash()
     until(cluster, lambda: not first.node.machine.items, "they have expired")
     follower.start()
@@ -173,7 +173,7 @@ def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
 def a_lease_with_many_keys_is_revoked(cluster: Cluster) -> None:
     """All of its keys are gone when the call returns."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     lease = _lease(first)
     seen = []
     _store(first, [f"key {number}" for number in range(2 * PER_ENTRY_MAX + 1)], None, lease.id)

@@ -7,13 +7,13 @@ from dataclasses import replace
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, leader, until, without_handovers
+from tests.simulator.scenarios import leader, until, wait_for_leader, without_handovers
 
 
 def _a_leader_without_lease(cluster: Cluster) -> Machine:
     cluster.options = replace(cluster.options, lease_reads=False)
     cluster.start()
-    return a_leader(cluster)
+    return wait_for_leader(cluster)
 
 
 def _term(machine: Machine) -> int:
@@ -81,6 +81,6 @@ def who_alone_is_refused_disturbs_nobody(cluster: Cluster) -> None:
 def a_leader_with_a_lease_seems_to_have_ended(cluster: Cluster) -> None:
     """If both followers' connections are refused, they elect a new leader only after the old one's lease has ended."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     _refusing(cluster, first, *(machine for machine in cluster.machines.values() if machine is not first))
     until(cluster, lambda: leader(cluster) not in (None, first), "another leader")

@@ -40,7 +40,7 @@ from replidict.status import Status
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Disk, Machine, World
 from tests.simulator.damaged_machine import compact
-from tests.simulator.member_scenarios import change
+from tests.simulator.member_scenarios import request_change
 from tests.simulator.scenarios import put
 
 INVARIANTS = {
@@ -246,10 +246,10 @@ class Story:
             for machine in running:
                 compact(machine)
         elif event == "+" and leader is not None:
-            change(leader, AddMember("replica:1", voter=False))
+            request_change(leader, AddMember("replica:1", voter=False))
         elif event == "-" and leader is not None:
             self._removed.add(down[0])
-            change(leader, RemoveMember(self.machines[down[0]].address))
+            request_change(leader, RemoveMember(self.machines[down[0]].address))
         self._wait(0.5 if event else 0.05)
 
     # -- invariants ---------------------------------------------------------------------------------------------------
@@ -395,7 +395,7 @@ class Story:
 
 
 @contextmanager
-def told(steps: str, search: Search) -> Iterator[Story]:
+def story_after(steps: str, search: Search) -> Iterator[Story]:
     """Yield the story after these steps. Raises `Violation`."""
     with TemporaryDirectory() as directory:
         story = Story(search, Path(directory))
@@ -409,13 +409,13 @@ def told(steps: str, search: Search) -> Iterator[Story]:
 
 def run_search(search: Search) -> tuple[int, list[str]]:
     """Search breadth first. Returns the number of stories, and the failures."""
-    with told("", search) as story:
+    with story_after("", search) as story:
         pending = story.next_steps()
     seen = set()
     failures = []
     for steps in pending:  # this list grows
         try:
-            with told(steps, search) as story:
+            with story_after(steps, search) as story:
                 if len(story.told) < search.steps and (situation := story.situation()) not in seen:
                     seen.add(situation)
                     pending += [f"{steps} {step}" for step in story.next_steps()]
@@ -432,7 +432,7 @@ def main() -> None:
     arguments = parser.parse_args()
     logging.disable(logging.CRITICAL)
     if arguments.story:
-        with told(arguments.story, Search(arguments.founders, seed=arguments.seed)) as story:
+        with story_after(arguments.story, Search(arguments.founders, seed=arguments.seed)) as story:
             for name, directories in story.directories.items():
                 print(name, *directories[-1].keys)
         return

@@ -7,14 +7,14 @@ from dataclasses import replace
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 
 def _start(cluster: Cluster) -> tuple[Machine, list[Machine]]:
     """Start nodes that keep a history, and a short log. Returns the leader and the others."""
     cluster.options = replace(cluster.options, log_retain=2, snapshot_retain=3)
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     return first, [each for each in cluster.machines.values() if each is not first]
 
 
@@ -27,7 +27,7 @@ def _write(cluster: Cluster, machine: Machine, numbers: range) -> None:
 
 
 def _replay(cluster: Cluster) -> None:
-    a_leader(cluster)
+    wait_for_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 2)
     for machine in cluster.machines.values():
         cluster.checker.history.replays(machine)

@@ -12,7 +12,7 @@ from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import Fault, disk_of
-from tests.simulator.scenarios import _around, a_leader, put, until
+from tests.simulator.scenarios import _around, put, until, wait_for_leader
 
 
 @contextmanager
@@ -23,9 +23,9 @@ def _running(cluster: Cluster, retain_bytes: int) -> Iterator[Machine]:
         (large_values, "LARGE_BYTES", 255), (log, "LOG_RETAIN_BYTES", retain_bytes),
         (state_table, "GATHER_ENTRIES", 2),
     ]  # fmt: skip
-    with limits.in_force(short):
+    with limits.patched_limits(short):
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         until(cluster, lambda: all(disk_of(m).format >= 2 for m in cluster.machines.values()), "the level is raised")
         yield first
 
@@ -41,7 +41,7 @@ def _restarted(cluster: Cluster) -> None:
     for machine in cluster.machines.values():
         machine.crash()
         machine.start()
-        a_leader(cluster)
+        wait_for_leader(cluster)
 
 
 def a_large_value_outlives_its_entry(cluster: Cluster) -> None:
@@ -77,7 +77,7 @@ def a_large_value_is_cut_off(cluster: Cluster) -> None:
         )
         _write(cluster, second, *"bcdefg", large=True)
         cluster.network.heal()
-        a_leader(cluster)
+        wait_for_leader(cluster)
         _restarted(cluster)
 
 
@@ -90,4 +90,4 @@ def a_node_dies_beside_a_large_value(cluster: Cluster) -> None:
             _write(cluster, first, *"abab", large=True)
             until(cluster, lambda victim=victim: victim.node is None, "it dies")  # type: ignore[misc]
             victim.start()
-            first = a_leader(cluster)
+            first = wait_for_leader(cluster)

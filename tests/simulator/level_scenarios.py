@@ -14,8 +14,8 @@ from replidict.version import LEVEL, OLDEST, THIS
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import Listeners, SimulatedEnd
 from tests.simulator.disk import disk_of
-from tests.simulator.member_scenarios import change
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.member_scenarios import request_change
+from tests.simulator.scenarios import until, wait_for_leader
 
 
 def _about_to_rise(cluster: Cluster) -> tuple[Machine, Machine, Machine]:
@@ -24,14 +24,14 @@ def _about_to_rise(cluster: Cluster) -> tuple[Machine, Machine, Machine]:
     third = next(iter(cluster.machines.values()))
     third.release = OLDEST
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     if first is third:
         second = next(machine for machine in cluster.machines.values() if machine is not first)
         assert first.node is not None
         first.node.engine.transfer.begin(second.address)
         first.wake()
         until(cluster, lambda: second.node is not None and second.node.engine.state.is_leader, "the second one leads")
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
     second = next(machine for machine in cluster.machines.values() if machine not in (first, third))
     return first, second, third
 
@@ -110,7 +110,7 @@ def a_learner_that_has_not_answered(cluster: Cluster) -> None:
     first, _, third = _about_to_rise(cluster)
     assert first.node is not None
     engine = first.node.engine
-    change(first, AddMember("n4:7000", voter=False))
+    request_change(first, AddMember("n4:7000", voter=False))
     until(cluster, lambda: "n4:7000" in engine.state.committed_members.learners, "it is a learner")
     _install(third)
     cluster.loop.run_until(cluster.loop.now + 5)
@@ -205,7 +205,7 @@ def the_member_of_an_old_program_is_removed(cluster: Cluster) -> None:
     _wait(cluster, 5)
     program = _old_program(listeners, third)
     _wait(cluster, 2 * PROGRAMS_WAIT)
-    change(first, RemoveMember(third.address))
+    request_change(first, RemoveMember(third.address))
     program.close()
     _wait(cluster, PROGRAMS_WAIT - 1)
     _rises_without(cluster, _old_program(listeners, second))
@@ -216,6 +216,6 @@ def the_last_old_member_is_removed(cluster: Cluster) -> None:
     listeners = Listeners(cluster)
     first, second, third = _about_to_rise(cluster)
     _wait(cluster, 2 * PROGRAMS_WAIT)
-    change(first, RemoveMember(third.address))
+    request_change(first, RemoveMember(third.address))
     _wait(cluster, PROGRAMS_WAIT - 1)
     _rises_without(cluster, _old_program(listeners, second))

@@ -72,7 +72,7 @@ def draw(rng: random.Random, nodes: int) -> list[tuple[ModuleType, str, Any]]:
 
 
 @contextmanager
-def in_force(limits: list[tuple[ModuleType, str, Any]]) -> Iterator[None]:
+def patched_limits(limits: list[tuple[ModuleType, str, Any]]) -> Iterator[None]:
     """Set module constants, and restore them at the end."""
     before = [(module, name, getattr(module, name)) for module, name, _ in limits]
     try:

@@ -20,12 +20,12 @@ from replidict.testing.simulator.machine import Machine, nothing
 from tests.simulator.all_faults import back_up
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.operators import Operator
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 Reply = list[tuple[Verdict, str]]
 
 
-def change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
+def request_change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
     """Request a change from a node. The answer is appended to the returned list."""
     reply: Reply = []
     assert machine.node is not None
@@ -34,10 +34,10 @@ def change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
     return reply
 
 
-def made(cluster: Cluster, wanted: AddMember | RemoveMember) -> None:
+def complete_change(cluster: Cluster, wanted: AddMember | RemoveMember) -> None:
     """Request a change from the current leader, until it is made."""
     for _ in range(50):
-        reply = change(a_leader(cluster), wanted)
+        reply = request_change(wait_for_leader(cluster), wanted)
         until(cluster, partial(bool, reply), f"{wanted} is answered")
         if reply[0][0] in ("done", "absent"):
             return
@@ -52,7 +52,7 @@ def a_voter_that_is_let_go_is_needed(cluster: Cluster) -> None:
     other two don't get the vote of the one that leaves, because its log is longer. Without it they are no majority.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     goes, *stay = (machine for machine in cluster.machines.values() if machine is not first)
     names = [machine.address for machine in stay]
 
@@ -60,7 +60,7 @@ def a_voter_that_is_let_go_is_needed(cluster: Cluster) -> None:
         return not (receiver in names and isinstance(message, AppendEntries) and message.entries)
 
     cluster.network.filter = only_to_who_goes
-    change(first, RemoveMember(goes.address))
+    request_change(first, RemoveMember(goes.address))
     assert goes.node is not None
     held = goes.node.engine
     until(cluster, lambda: goes.address not in held.state.members.voters, "it has the entry that lets it go")
@@ -70,7 +70,7 @@ def a_voter_that_is_let_go_is_needed(cluster: Cluster) -> None:
     until(cluster, lambda: leader(cluster) is not None, "another leader, of three that are left of four")
     until(cluster, lambda: goes.removed, "the change is made, and it goes")
     first.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     if cluster.checker.members.latest.voters != {first.address, *names}:
         raise Violation("scenario", f"the members are {cluster.checker.members.latest}")
 
@@ -83,13 +83,13 @@ def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
     elect the one that was to leave.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     goes, knows, *rest = (machine for machine in cluster.machines.values() if machine is not first)
     names = [machine.address for machine in (goes, *rest)]
     cluster.network.filter = lambda sender, receiver, message: (
         not (receiver in names and isinstance(message, AppendEntries) and message.entries)
     )
-    change(first, RemoveMember(goes.address))
+    request_change(first, RemoveMember(goes.address))
     assert knows.node is not None and goes.node is not None
     held = knows.node.engine
     elected = goes.node.engine
@@ -111,7 +111,7 @@ def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
     knows.resume()
     first.start()
     until(cluster, lambda: goes.address in held.state.members.voters, "it takes the change back")
-    a_leader(cluster)
+    wait_for_leader(cluster)
 
 
 def all_it_knew_are_gone(cluster: Cluster) -> None:
@@ -119,7 +119,7 @@ def all_it_knew_are_gone(cluster: Cluster) -> None:
     configuration."""
     operator = Operator(cluster, random.Random(0))
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     founders = list(cluster.machines)
 
     def join(address: str) -> None:
@@ -131,7 +131,7 @@ def all_it_knew_are_gone(cluster: Cluster) -> None:
     away.crash()
     for gone, comes in zip(founders, ("n6:7000", "n7:7000", "n4:7000"), strict=True):
         join(comes)
-        made(cluster, RemoveMember(gone))
+        complete_change(cluster, RemoveMember(gone))
     away.start()
 
     def knows() -> bool:
@@ -151,7 +151,7 @@ def a_new_leader_knows_nobody_yet(cluster: Cluster) -> None:
     Of three voters, one is silent, and another one has just handed over its leadership.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     silent, second = (machine for machine in cluster.machines.values() if machine is not first)
     assert first.node is not None and second.node is not None
     engine = second.node.engine
@@ -161,7 +161,7 @@ def a_new_leader_knows_nobody_yet(cluster: Cluster) -> None:
     until(cluster, lambda: engine.state.is_leader, "the second one leads")
     until(cluster, lambda: engine.log.term_at(engine.state.commit_index) == engine.state.term, "and may make changes")
     for _ in range(20):
-        change(second, RemoveMember(first.address))
+        request_change(second, RemoveMember(first.address))
         cluster.loop.run_until(cluster.loop.now + 0.02)
     if first.address not in engine.state.members.voters:
         raise Violation("majority", f"{first.address} is removed, and {silent.address} is silent")
@@ -170,10 +170,10 @@ def a_new_leader_knows_nobody_yet(cluster: Cluster) -> None:
 def a_read_while_the_cluster_shrinks(cluster: Cluster) -> None:
     """A read that waits for a voter's answer is served when that voter is removed."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     third, second = (machine for machine in cluster.machines.values() if machine is not first)
-    made(cluster, RemoveMember(third.address))
+    complete_change(cluster, RemoveMember(third.address))
     put(first, 1)
     cluster.loop.run_until(cluster.loop.now + 0.5)
     first.node.engine.read_index.end_lease()  # with a lease, the read would not need a round
@@ -181,7 +181,7 @@ def a_read_while_the_cluster_shrinks(cluster: Cluster) -> None:
     answered: list[bool] = []
     first.node.reads.submit(Read(lambda: answered.append(True)))
     cluster.loop.run_until(cluster.loop.now + 0.1)
-    made(cluster, RemoveMember(second.address))
+    complete_change(cluster, RemoveMember(second.address))
     until(cluster, lambda: bool(answered), "the read is answered")
 
 
@@ -189,7 +189,7 @@ def a_backup_beside_a_change(cluster: Cluster) -> None:
     """A follower applies a membership change, starts a backup, and crashes during it. After a restart, it still knows
     the change."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     stays, goes = (machine for machine in cluster.machines.values() if machine is not first)
     put(first, 1)
     cluster.loop.run_until(cluster.loop.now + 0.1)
@@ -198,7 +198,7 @@ def a_backup_beside_a_change(cluster: Cluster) -> None:
     cluster.network.filter = lambda sender, receiver, message: (
         receiver != stays.address or not isinstance(message, MembersAre)
     )
-    change(first, RemoveMember(goes.address))
+    request_change(first, RemoveMember(goes.address))
     until(cluster, lambda: stays.node is None, "it crashes")
     stays.before_step = nothing
     stays.start()
@@ -211,14 +211,14 @@ def a_change_is_cut_off(cluster: Cluster) -> None:
     """A leader goes back to the previous configuration when the next leader replaces the entry of an uncommitted
     change."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     engine = first.node.engine
     before = engine.state.members
     cluster.network.filter = lambda sender, receiver, message: (
         sender != first.address or not isinstance(message, AppendEntries)
     )
-    change(first, AddMember("n4:7000", voter=False))
+    request_change(first, AddMember("n4:7000", voter=False))
     until(cluster, lambda: engine.state.members != before, "it goes by the change")
     until(cluster, lambda: leader(cluster) not in (None, first), "another leader")
     cluster.network.filter = None
@@ -231,7 +231,7 @@ def a_new_disk_forgets_a_write(cluster: Cluster) -> None:
     While the other one is down, the new disk and the third node, which lacks the write, must not elect a leader.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     replaced, lacks = (machine for machine in cluster.machines.values() if machine is not first)
     lacks.crash()
     write = put(first, 1)

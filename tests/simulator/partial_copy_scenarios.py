@@ -14,13 +14,13 @@ from replidict.node.serving.copy_feed import CopyFeed
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, started
+from tests.simulator.connected_scenarios import put_through, start_with_listeners
 from tests.simulator.scenarios import put, until
 
 
 def _with_a_process(cluster: Cluster):
     """Start the cluster. Returns a process without a copy, the leader, and the follower that serves the process."""
-    listeners, first, follower = started(cluster)
+    listeners, first, follower = start_with_listeners(cluster)
     return connected(listeners, follower.address, copy=()), first, follower
 
 

@@ -17,8 +17,8 @@ from tests.simulator.autopilot_scenarios import expect, join, links, members, wa
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clones import Clone
 from tests.simulator.damaged_machine import DamagedMachine, compact, start
-from tests.simulator.member_scenarios import change, made
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.member_scenarios import complete_change, request_change
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 
 def repaired(cluster: Cluster, machine: Machine, crash_at: float = inf) -> DamagedMachine:
@@ -63,7 +63,7 @@ def a_repair_needs_a_majority_without_the_member(cluster: Cluster) -> None:
 def a_removed_member_stays_out(cluster: Cluster) -> None:
     first, (other, _) = start(cluster)
     other.crash()
-    change(first, RemoveMember(other.address))
+    request_change(first, RemoveMember(other.address))
     wait(cluster, 1)
     _is_refused(cluster, DamagedMachine(other))
 
@@ -170,7 +170,7 @@ def the_only_copy_of_a_write_is_kept(cluster: Cluster, by_snapshot: bool = True)
     holder.close()
     for machine in (first, behind):
         machine.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     for machine in (first, behind, first, behind):
         write(cluster, machine)
         if by_snapshot:
@@ -192,7 +192,7 @@ def _repair_while_away(cluster: Cluster, away: Machine, damaged: list[Machine]) 
     away.crash()
     for machine in damaged:
         repaired(cluster, machine)
-    write(cluster, a_leader(cluster))
+    write(cluster, wait_for_leader(cluster))
 
 
 def _catches_up(cluster: Cluster, machine: Machine) -> None:
@@ -228,12 +228,12 @@ def an_empty_reader_returns_to_three_successors(cluster: Cluster) -> None:
 def a_reader_returns_to_another_only_voter(cluster: Cluster) -> None:
     """Only the leader can tell it who the members are, and a leader's first message is not the list."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     reader = join(cluster, "reader:7000", voter=False, voter_count=None)
     reader.crash()
     successor = join(cluster, "successor:7000", voter_count=None)
     until(cluster, lambda: successor.address in members(cluster).voters, "the successor votes")
-    made(cluster, RemoveMember(first.address))
+    complete_change(cluster, RemoveMember(first.address))
     _catches_up(cluster, reader)
 
 
@@ -259,7 +259,7 @@ def _stays_out(cluster: Cluster, away: Machine) -> None:
 def wiped_founders_are_no_successors(cluster: Cluster) -> None:
     """They have founded a second cluster and changed its members, while the third founder was away with the data."""
     away = _found_anew_without_one(cluster)
-    made(cluster, AddMember("reader:7000", voter=False))
+    complete_change(cluster, AddMember("reader:7000", voter=False))
     away.start()
     _stays_out(cluster, away)
 
@@ -269,8 +269,8 @@ def a_newcomer_does_not_vouch_for_wiped_founders(cluster: Cluster) -> None:
     away = _found_anew_without_one(cluster)
     empty = cluster.founding(["reader:7000"])
     reader = cluster.add("reader:7000", empty)
-    made(cluster, AddMember(reader.address, voter=False, node_id=empty.node_id))
-    listed = a_leader(cluster).node.engine.state.members
+    complete_change(cluster, AddMember(reader.address, voter=False, node_id=empty.node_id))
+    listed = wait_for_leader(cluster).node.engine.state.members
     reader.disk.destroy()
     reader.disk = Disk(reader.address, empty._replace(members=listed.stored()))
     to_founders = [link for link in links(cluster, reader) if away.address not in link]

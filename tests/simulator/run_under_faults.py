@@ -137,7 +137,7 @@ def simulate(
         constants += LIMITS
     result = Result(seed, nodes, changing, seconds, connected, aimed)
     with (
-        limits.in_force(constants),
+        limits.patched_limits(constants),
         mutants.without(without),
         mock.patch("replidict.client.remote_copy.holder_at", "a process of {}".format),  # not the real pid and host
         new_cluster(seed, nodes, options, keep_trace=keep_trace) as cluster,
@@ -236,10 +236,10 @@ def _run(
     cluster.counters["told"] = watchers.told
     cluster.counters["lost"] = watchers.losses
     compare(cluster)
-    judge(cluster, history)
+    check_client_history(cluster, history)
 
 
-def judge(cluster: Cluster, history: History) -> None:
+def check_client_history(cluster: Cluster, history: History) -> None:
     """Check what the clients were told."""
     effects = cluster.checker.states.effects
     told = cluster.checker.watches.markers()

@@ -50,7 +50,7 @@ def without_handovers(cluster: Cluster) -> None:
             machine.node.engine.handover.decline()
 
 
-def a_leader(cluster: Cluster) -> Machine:
+def wait_for_leader(cluster: Cluster) -> Machine:
     """Wait for a leader that has committed an entry of its term, and whose log is committed on all running nodes."""
 
     def settled() -> bool:
@@ -85,7 +85,7 @@ def no_entry_is_deleted_or_sent_again(cluster: Cluster) -> None:
     """Without faults, no follower deletes an entry, and the leader sends no entry twice."""
     cluster.network.delay = (0.001, 0.03)
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     machines = list(cluster.machines.values())
     for number in range(600):
         put(machines[number % len(machines)], number)
@@ -108,7 +108,7 @@ def _reopen(cluster: Cluster, machine: Machine, *, alone: bool) -> None:
 def a_reopened_node_waits_for_a_leader(cluster: Cluster) -> None:
     """A node that has missed a write shows it in its first read. If it is cut off, it shows what it has."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     away = next(m for m in cluster.machines.values() if m is not first)
     for number, alone in enumerate([False, True]):
         away.close()
@@ -122,7 +122,7 @@ def a_reopened_node_waits_for_a_leader(cluster: Cluster) -> None:
 def a_killed_node_never_falls_back(cluster: Cluster) -> None:
     """It has shown a write, but has not stored that the write is committed."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     write = put(first, 1)
     until(cluster, lambda: write.answered and first.node.is_readable, "the write is shown")
     first.crash()
@@ -132,7 +132,7 @@ def a_killed_node_never_falls_back(cluster: Cluster) -> None:
 def a_node_that_returns_disturbs_nobody(cluster: Cluster) -> None:
     """A follower that was cut off for a long time comes back, and doesn't depose the leader."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     term = first.node.engine.state.term
     away = next(m for m in cluster.machines.values() if m is not first)
@@ -148,7 +148,7 @@ def a_node_that_returns_disturbs_nobody(cluster: Cluster) -> None:
 def a_leader_without_a_majority_steps_down(cluster: Cluster) -> None:
     """A leader that is cut off from all others steps down after an election timeout."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     cluster.network.block(_around(cluster, first.address), give_up=False)
     cluster.loop.run_until(cluster.loop.now + cluster.options.election_timeout + 2 * cluster.options.heartbeat)
@@ -160,9 +160,9 @@ def _cut_off_from_its_leader(cluster: Cluster) -> tuple[Machine, Machine, Machin
     """Start three nodes, and cut one follower off from the leader's messages. Returns the leader, this follower and the
     other one."""
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 1)  # until the level is raised, or the follower's log would be too old
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     deaf, voter = (machine for machine in cluster.machines.values() if machine is not first)
     cluster.network.block([(first.address, deaf.address)], give_up=False)
     return first, deaf, voter
@@ -200,7 +200,7 @@ def a_lease_ends_with_a_transfer(cluster: Cluster) -> None:
     """A leader that transfers its leadership gives up its lease, because the election doesn't wait for the lease to
     end."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     cluster.loop.run_until(cluster.loop.now + 0.5)
     first.node.engine.transfer.begin()
@@ -213,7 +213,7 @@ def a_lease_ends_before_the_next_leader(cluster: Cluster) -> None:
     """A leader's process is paused, and could continue at any time. Its lease has ended when the next leader is
     elected."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 0.5)
     first.pause()
     until(cluster, lambda: leader(cluster) is not None, "another leader")
@@ -222,7 +222,7 @@ def a_lease_ends_before_the_next_leader(cluster: Cluster) -> None:
 def a_deposed_leader_serves_no_read(cluster: Cluster) -> None:
     """A leader that was replaced, and doesn't know it yet, serves no linearizable read."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     _read_by_way_of_a_deposed_leader(cluster, first, first)
 
 
@@ -230,7 +230,7 @@ def a_deposed_leader_helps_no_follower_to_read(cluster: Cluster) -> None:
     """A replaced leader answers no follower's read, even if the follower doesn't know the new leader either. The two
     are no majority of five."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     _read_by_way_of_a_deposed_leader(cluster, first, follower)
 
@@ -268,7 +268,7 @@ def a_new_leader_serves_no_read_yet(cluster: Cluster) -> None:
     committed.
     """
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     others = [machine for machine in cluster.machines.values() if machine is not first]
     write = put(first, 1)
 
@@ -300,7 +300,7 @@ def a_new_leader_serves_no_read_yet(cluster: Cluster) -> None:
 def an_answer_meets_a_full_queue(cluster: Cluster) -> None:
     """A follower's read is answered although the connection's queue is full at first."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     assert first.transport is not None and follower.node is not None
     post = first.transport.post
@@ -322,9 +322,9 @@ def an_answer_meets_a_full_queue(cluster: Cluster) -> None:
 def a_snapshot_of_what_is_known(cluster: Cluster) -> None:
     """A follower gets a snapshot that ends within its log, after its last applied entry. It keeps the later entries."""
     constants = [(state_table, "GATHER_ENTRIES", 1), (state_table, "GATHER_ROWS", 1), (engine, "APPLY_AT_ONCE", 1)]
-    with limits.in_force([*constants, (proposals, "WINDOW", 10)]):
+    with limits.patched_limits([*constants, (proposals, "WINDOW", 10)]):
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         assert first.node is not None
         source = first.node
         put(first, 0)
@@ -346,23 +346,23 @@ def a_snapshot_of_what_is_known(cluster: Cluster) -> None:
         _hand_over(cluster, made, first, follower)
         cluster.network.filter = None
         cluster.loop.run_until(cluster.loop.now + 1)
-        a_leader(cluster)
+        wait_for_leader(cluster)
 
 
 def a_snapshot_of_long_ago(cluster: Cluster) -> None:
     """A follower gets a snapshot that is older than its state, and doesn't go back."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     put(first, 0)
     cluster.loop.run_until(cluster.loop.now + 1)
     made = snapshot.create(first.node.store.file.uri, cluster.directory / "by hand.snapshot")
     write = put(first, 1)
     until(cluster, lambda: write.result is not None, "there is more")
-    a_leader(cluster)
+    wait_for_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
     _hand_over(cluster, made, first, follower)
-    a_leader(cluster)
+    wait_for_leader(cluster)
 
 
 def _hand_over(cluster: Cluster, made: snapshot.Snapshot, leader: Machine, follower: Machine) -> None:
@@ -383,10 +383,10 @@ def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
         (replication, "WINDOW_BYTES", 60_000),
         (replication, "MESSAGE_BYTES", 4000),
     ]
-    with limits.in_force(short):
+    with limits.patched_limits(short):
         cluster.network.capacity = 30_000
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         follower = next(machine for machine in cluster.machines.values() if machine is not first)
         assert first.node is not None and follower.node is not None
         first.node.store.log_retain = 3
@@ -416,7 +416,7 @@ def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
 def a_batch_that_overtakes(cluster: Cluster) -> None:
     """The second batch of a session reaches the log before the first one, and is not applied."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     raft = first.node.engine
     machine = first.node.machine
@@ -451,7 +451,7 @@ def a_voter_counts_once(cluster: Cluster) -> None:
 def a_leader_counts_what_it_has_stored(cluster: Cluster) -> None:
     """The leader counts itself towards a majority only once the entry is on its own disk."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     raft = first.node.engine
     raft.replicated_log.append(cmd.NO_OP)  # only in memory, as if its disk were slower than a follower's
@@ -465,14 +465,14 @@ def a_leader_counts_what_it_has_stored(cluster: Cluster) -> None:
 def figure_8(cluster: Cluster) -> None:
     """An entry of an earlier term is not committed when a majority has it, because another leader may still replace
     it."""
-    with limits.in_force([(replication, "MESSAGE_BYTES", 1)]):
+    with limits.patched_limits([(replication, "MESSAGE_BYTES", 1)]):
         _figure_8(cluster)
 
 
 def _figure_8(cluster: Cluster) -> None:
     network = cluster.network
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
 
     def only_old_entries(sender: str, receiver: str, message: Message) -> bool:
         return not isinstance(message, AppendEntries) or all(entry.term < message.term for entry in message.entries)
@@ -500,7 +500,7 @@ def _figure_8(cluster: Cluster) -> None:
     until(cluster, lambda: leader(cluster) is second, "(d) the second leads again")
     network.filter = None
     first.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
 
 
 def a_late_acknowledgement(cluster: Cluster) -> None:
@@ -508,7 +508,7 @@ def a_late_acknowledgement(cluster: Cluster) -> None:
     count."""
     network = cluster.network
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     assert first.node is not None
     others = [m for m in cluster.machines.values() if m is not first]
     slow, second, third, *_ = others
@@ -547,7 +547,7 @@ def a_late_acknowledgement(cluster: Cluster) -> None:
     cluster.loop.run_until(cluster.loop.now + 0.35)
     network.filter = None
     slow.resume()
-    a_leader(cluster)
+    wait_for_leader(cluster)
 
 
 def _fail_to_compare(present: bytes, expected: bytes) -> bool:
@@ -558,7 +558,7 @@ def a_node_of_other_settings(cluster: Cluster) -> None:
     """If only one node can't apply an entry, it stops without giving a different answer. It catches up when it is
     started again with the right settings."""
     cluster.start()
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     odd = next(machine for machine in cluster.machines.values() if machine is not first)
     assert first.node is not None and odd.node is not None
     odd.differs = True
@@ -575,6 +575,6 @@ def a_node_of_other_settings(cluster: Cluster) -> None:
     until(cluster, lambda: odd.node is None, "it stops")
     odd.differs = False
     odd.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     assert odd.node is not None
     until(cluster, lambda: odd.node is not None and decode(odd.node.machine.items["key"].value) == "b", "it is back")

@@ -16,8 +16,8 @@ from replidict.messages.queries import Pairs
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.connected import both_ways, connected, hold_lock, wait
-from tests.simulator.connected_scenarios import put_through, started
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.connected_scenarios import put_through, start_with_listeners
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 MTU = 1400
 SIZE = 2000
@@ -30,7 +30,7 @@ class Programs:
     def __init__(self, cluster: Cluster, copy: tuple[str, ...] | None = None, size: int = SIZE) -> None:
         self.cluster = cluster
         self._size = size
-        listeners, self.first, self.follower = started(cluster)
+        listeners, self.first, self.follower = start_with_listeners(cluster)
         self.all = [
             connected(listeners, address, f"program {number}", copy=copy if machine is self.follower else None)
             for number, (address, machine) in enumerate(cluster.machines.items())
@@ -50,7 +50,7 @@ class Programs:
 
     @property
     def elections(self) -> int:
-        return a_leader(self.cluster).node.status().term - self._term
+        return wait_for_leader(self.cluster).node.status().term - self._term
 
     def submit(self, program) -> Write:
         value = f"{program.name} {self.cluster.loop.now}|".ljust(self._size)
@@ -192,7 +192,7 @@ def a_preferred_member_is_far_away(cluster: Cluster) -> None:
 
 def the_leader_misses_one_member(cluster: Cluster) -> None:
     """The member that reaches both takes over, so that all three can write."""
-    _, first, follower = started(cluster)
+    _, first, follower = start_with_listeners(cluster)
     cluster.network.block(both_ways(first.address, [follower.address]))
     write = put(follower, 1)
     until(cluster, lambda: write.answered, "its write is answered", 10.0)
@@ -234,7 +234,7 @@ def all_members_are_far_apart(cluster: Cluster) -> None:
 
 def the_followers_have_slow_disks(cluster: Cluster) -> None:
     """They answer entries late, and trials at once."""
-    _, first, _ = started(cluster)
+    _, first, _ = start_with_listeners(cluster)
     wait(cluster, 1.0)
     for machine in cluster.machines.values():
         machine.slowness = 1 if machine is first else 300
@@ -285,7 +285,7 @@ def a_large_value_is_sent_without_a_copy(cluster: Cluster) -> None:
 
 def many_small_keys_cross_a_slow_line(cluster: Cluster) -> None:
     """A program gets them in many small messages, first for its copy and then as the result of a scan."""
-    listeners, first, follower = started(cluster)
+    listeners, first, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address, copy=("k",))
     cluster.network.bandwidth |= {(address, program.name): 15_000 for address in cluster.machines}
     items = [(encode_key(f"k{number}"), encode(f"{number}|")) for number in range(4000)]

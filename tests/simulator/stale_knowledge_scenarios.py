@@ -15,7 +15,7 @@ from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator import limits
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import _around, a_leader, leader, put, until
+from tests.simulator.scenarios import _around, leader, put, until, wait_for_leader
 
 QUICK_COMPACTION = (state_table, "GATHER_ENTRIES", 2)
 
@@ -27,9 +27,9 @@ def _wait(cluster: Cluster, seconds: float) -> None:
 def _start(cluster: Cluster) -> list[Machine]:
     """Start the cluster, and return its machines once the level is raised. The leader comes first."""
     cluster.start()
-    a_leader(cluster)
+    wait_for_leader(cluster)
     _wait(cluster, 1)
-    first = a_leader(cluster)
+    first = wait_for_leader(cluster)
     return [first, *(machine for machine in cluster.machines.values() if machine is not first)]
 
 
@@ -59,7 +59,7 @@ def a_leader_forgets_what_followers_had_in_its_last_term(cluster: Cluster) -> No
     _wait(cluster, 3)
     follower.crash()
     cluster.network.heal()
-    second = a_leader(cluster)
+    second = wait_for_leader(cluster)
     _wait(cluster, 1)
     second.node.engine.transfer.begin(first.address)
     second.wake()
@@ -75,7 +75,7 @@ def a_leader_forgets_what_followers_had_in_its_last_term(cluster: Cluster) -> No
 
 def a_snapshot_replaces_entries_of_another_term(cluster: Cluster) -> None:
     """A deposed leader has an uncommitted entry at the index at which a snapshot ends."""
-    with limits.in_force([QUICK_COMPACTION]):
+    with limits.patched_limits([QUICK_COMPACTION]):
         first, *others = _start(cluster)
         cluster.network.block(_around(cluster, first.address))
         _append(first, [cmd.NO_OP] * 80)
@@ -84,14 +84,14 @@ def a_snapshot_replaces_entries_of_another_term(cluster: Cluster) -> None:
             machine.node.store.log_retain = 1
         _write(cluster, leader(cluster), range(20))
         cluster.network.heal()
-        a_leader(cluster)
+        wait_for_leader(cluster)
         _write(cluster, first, range(20, 21))
         assert first.node.engine.snapshots.installed
 
 
 def the_log_catches_up_while_a_snapshot_is_checked(cluster: Cluster) -> None:
     """The follower keeps the later entries that it has acknowledged in the meantime."""
-    with limits.in_force([QUICK_COMPACTION]):
+    with limits.patched_limits([QUICK_COMPACTION]):
         first, follower, other = _start(cluster)
         cluster.network.block(_around(cluster, follower.address), give_up=False)
         _write(cluster, first, range(6))
@@ -113,7 +113,7 @@ def the_log_catches_up_while_a_snapshot_is_checked(cluster: Cluster) -> None:
 
 def a_session_ends_behind_a_snapshot(cluster: Cluster) -> None:
     """A follower skips both the entry of its write and the end of its session, so it can't know the outcome."""
-    with limits.in_force([QUICK_COMPACTION, (outcomes, "MAX_SESSIONS", 2)]):
+    with limits.patched_limits([QUICK_COMPACTION, (outcomes, "MAX_SESSIONS", 2)]):
         first, follower, _ = _start(cluster)
         _write(cluster, follower, range(1))
         first.node.store.log_retain = 1

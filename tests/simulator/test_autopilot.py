@@ -144,7 +144,7 @@ def test_overlapping_outages_evict_no_live_member(seed):
         before = members(cluster)
         for number in range(10):
             length = rng.choice((2, REPLACE_AFTER, FORGET_AFTER)) * rng.uniform(0.6, 1.6)
-            cluster.loop.after(length, scenarios.outage(cluster, rng))
+            cluster.loop.after(length, scenarios.begin_outage(cluster, rng))
             for machine in cluster.machines.values():
                 if machine.reachable:
                     put(machine, number, filler=machine.address)

@@ -14,7 +14,7 @@ from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.programs import Program
 from replidict.testing.simulator.simulate import DRIFT
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, put, until
+from tests.simulator.scenarios import put, until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -26,7 +26,7 @@ def hanging():
     """A lone voter whose disk has just begun to hang."""
     with new_cluster(1, 1, Options()) as cluster:
         cluster.start()
-        machine = a_leader(cluster)
+        machine = wait_for_leader(cluster)
         machine.next_hang = HANG
         put(machine, 1)
         until(cluster, lambda: not machine.next_hang, "the disk hangs")

@@ -25,8 +25,8 @@ from tests.simulator.clients import History, Told, Workload
 from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
 from tests.simulator.connected_scenarios import put_through
 from tests.simulator.connected_users import COPIES, User
-from tests.simulator.run_under_faults import judge, new_cluster, simulate
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.run_under_faults import check_client_history, new_cluster, simulate
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -48,7 +48,7 @@ def started(seed=1, nodes=3, **options):
     with new_cluster(seed, nodes, Options(**options)) as cluster:
         listeners = Listeners(cluster)
         cluster.start()
-        a_leader(cluster)
+        wait_for_leader(cluster)
         yield cluster, listeners
 
 
@@ -114,7 +114,7 @@ def test_a_failover_costs_nothing(seed):
             user.stop()
         for user in users:
             user.settle()
-        judge(cluster, history)
+        check_client_history(cluster, history)
         assert history.told == Told(done=history.told.done, reads=history.told.reads) and history.told.done > 100
         assert short_log or not any(watch.losses for watch in watches)
 
@@ -135,7 +135,7 @@ def test_reports_that_have_waited_do_not_look_fresh():
     count as fresh, nor set its cluster clock back.
     """
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         process = connected(listeners, first.address)
         wait(cluster, 1.0)
         assert is_recent(process.copy, 1.0)
@@ -154,7 +154,7 @@ def test_reports_that_have_waited_do_not_look_fresh():
 def test_a_node_that_is_behind_does_not_take_the_copy_back():
     """A process that fails over to a lagging node keeps what it has, and continues when that node has caught up."""
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         behind, other = (each for each in cluster.machines.values() if each is not first)
         process = connected(listeners, first.address)
         heal = inject(cluster, behind, "cut off from peers", [])
@@ -185,7 +185,7 @@ def test_a_distant_majority_beats_a_nearby_node_without_a_leader():
 def test_a_stopped_process_costs_little_and_delays_no_write():
     """The node queues a bounded amount for a process that reads nothing. The process catches up when it resumes."""
     with started(log_retain=5) as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         process = connected(listeners, first.address)
         process.paused = True
         for number in range(300):
@@ -211,7 +211,7 @@ def test_a_full_node_passes_processes_on(monkeypatch):
 
 def test_a_node_without_processes_does_no_work_for_them():
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         process = connected(listeners, first.address)
         assert first.node.after_step
         process.copy.stop(StorageError("closed"))
@@ -223,7 +223,7 @@ def test_the_first_process_of_a_node_gets_a_current_status():
     round) and if it only has one from before the last write (second round).
     """
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         for number in range(2):
             process = ConnectedProcess(listeners, f"c{number}", [first.address], copy=())
             until(cluster, lambda link=process.link: link.connection is not None, "it has introduced itself")
@@ -281,7 +281,7 @@ def test_a_write_before_the_first_state_opens_one_session():
     never be closed.
     """
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         process = ConnectedProcess(listeners, "client", [first.address])
         process.copy.proposals.submit(write := Write(cmd.Put(encode_key("k"), encode("v")), 100, lambda: None))
         until(cluster, lambda: write.answered, "it is answered")
@@ -325,7 +325,7 @@ def test_a_long_heartbeat_interval_is_no_lag():
         listeners = Listeners(cluster)
         cluster.start()
         wait(cluster, 60.0)
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         follower = next(each for each in cluster.machines.values() if each is not first)
         process = connected(listeners, follower.address)
         for number in range(10):
@@ -376,7 +376,7 @@ def test_returning_to_a_restarted_node_costs_nothing():
             user.stop()
         for user in users:
             user.settle()
-        judge(cluster, history)
+        check_client_history(cluster, history)
         assert history.told == Told(done=history.told.done, reads=history.told.reads) and history.told.done > 100
         assert not any(watch.losses for watch in watches)
 
@@ -395,7 +395,7 @@ def test_a_process_does_not_return_to_a_bad_node(monkeypatch, flaw):
             )
         elif flaw == "far behind":
             cluster.network.bandwidth |= {(other, home.address): 10_000 for other in cluster.machines}
-            put(a_leader(cluster), 1, "x" * 400_000)
+            put(wait_for_leader(cluster), 1, "x" * 400_000)
         else:
             cluster.network.slow[home.address, process.name] = 1.5
         connection = process.link.connection
@@ -442,7 +442,7 @@ def test_a_process_returns_to_a_name_that_has_moved():
 
 def test_an_idle_process_keeps_its_session():
     with started() as (cluster, listeners):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         process = connected(listeners, first.address, copy=())
         sessions = []
         for key in ("first", "second"):
@@ -457,7 +457,7 @@ def test_a_process_writes_although_its_wall_clock_has_nothing_but_gaps():
     paused all the time.
     """
     with started() as (cluster, listeners):
-        process = connected(listeners, a_leader(cluster).address)
+        process = connected(listeners, wait_for_leader(cluster).address)
         process.link._eras._wall_clock = count(step=60).__next__
         writes = [put_through(process, key, 10_000) for key in "abc"]
         until(cluster, lambda: all(write.answered and write.error is None for write in writes), "all are applied", 2.0)

@@ -11,7 +11,7 @@ from replidict.raft.failure_tolerance import tolerated
 from replidict.raft.replication import Follower
 from tests.simulator.autopilot_scenarios import start
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -21,7 +21,7 @@ def five():
     """A healthy cluster of five, its leader and its followers."""
     with new_cluster(1, 5, Options()) as cluster:
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         wait_for_tolerance(cluster, 2)
         yield cluster, first, [machine for machine in cluster.machines.values() if machine is not first]
 

@@ -9,9 +9,9 @@ import pytest
 from replidict.messages.peer_messages import TransferTo
 from replidict.options import Options
 from replidict.raft.handover import REST
-from tests.simulator.member_scenarios import change
+from tests.simulator.member_scenarios import request_change
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.simulator.scenarios import leader, put, until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -30,7 +30,7 @@ def started(priorities=(1, 1, 1)):
         for machine, priority in zip(machines, priorities, strict=True):
             machine.leader_priority = priority
         cluster.start()
-        a_leader(cluster)
+        wait_for_leader(cluster)
         yield cluster, machines
 
 
@@ -62,7 +62,7 @@ def write_times(cluster, machine, seconds, pause=0.2):
 
 
 def term(cluster):
-    return a_leader(cluster).node.engine.state.term
+    return wait_for_leader(cluster).node.engine.state.term
 
 
 def others(machines, *excluded):
@@ -77,7 +77,7 @@ def test_a_slow_leader_hands_over(slow_down, why, caplog):
     most twice their usual time.
     """
     with started() as (cluster, machines):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         writer = others(machines, first)[0]
         usual = median(write_times(cluster, writer, 3))
         slow_down(first)
@@ -91,7 +91,7 @@ def test_a_slow_leader_hands_over(slow_down, why, caplog):
 def test_a_short_hiccup_moves_nothing():
     """A few slow commits cause no change of leader, even if no faster commits follow them."""
     with started() as (cluster, _):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         before = term(cluster)
         first.slowness = 100
         for _ in range(7):
@@ -108,7 +108,7 @@ def test_a_commit_of_several_large_writes_may_take_longer_in_proportion(writers,
     would have the same load. It hands over if it is far slower, or if each commit is a single write.
     """
     with started([1] * 5) as (cluster, machines):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         first.slowness = slowness
         for _ in range(12):
             for machine in others(machines, first)[:writers]:
@@ -122,7 +122,7 @@ def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
     larger.
     """
     with started() as (cluster, machines), caplog.at_level("WARNING", "replidict"):
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         for machine in others(machines, first):
             machine.slowness = 20
         end = cluster.loop.now + 7
@@ -130,7 +130,7 @@ def test_a_slow_disk_is_not_excused_by_the_large_commits_that_it_causes(caplog):
             first.next_hang = 0.2  # unlike `slowness`, this delays each commit equally
             put(first, next(NUMBERS), "x" * 200_000)
             cluster.loop.run_until(cluster.loop.now + 0.02)
-        assert a_leader(cluster) is not first
+        assert wait_for_leader(cluster) is not first
     assert "its disk takes" in caplog.text
 
 
@@ -162,7 +162,7 @@ def test_the_highest_priority_leads(best):
     with started([5 if number == best else 1 for number in range(3)]) as (cluster, machines):
         until(cluster, lambda: leader(cluster) is machines[best], "the highest priority leads")
         machines[best].crash()
-        a_leader(cluster)
+        wait_for_leader(cluster)
         machines[best].start()
         until(cluster, lambda: leader(cluster) is machines[best], "it leads again")
         before = term(cluster)
@@ -191,8 +191,8 @@ def test_priority_0_beats_speed():
         for machine in rest:
             keep_gil_busy(machine)
         until(cluster, lambda: leader(cluster) in rest, "another node leads")
-        first = a_leader(cluster)
-        change(first, TransferTo(tie_breaker.address))
+        first = wait_for_leader(cluster)
+        request_change(first, TransferTo(tie_breaker.address))
         until(cluster, lambda: leader(cluster) is tie_breaker, "the tie-breaker leads")
         until(cluster, lambda: leader(cluster) in others(rest, first), "it hands over", 1.5)
         before = term(cluster)
@@ -207,8 +207,8 @@ def test_a_node_rests_after_a_requested_transfer():
     with started([5, 1, 1]) as (cluster, (preferred, *_)):
         for rest in (REST, 2 * REST):
             until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
-            a_leader(cluster)
-            change(preferred, TransferTo())
+            wait_for_leader(cluster)
+            request_change(preferred, TransferTo())
             until(cluster, lambda: leader(cluster) not in (None, preferred), "another node leads")
             before = term(cluster)
             cluster.loop.run_until(cluster.loop.now + rest - 1)
@@ -264,7 +264,7 @@ def test_an_unfit_node_is_never_chosen(spoil):
     """A slow leader stays if the only node that could take over is closing, paused, or can't reach all members."""
     with started([1, 1, 0]) as (cluster, machines):
         until(cluster, lambda: leader(cluster) in machines[:2], "no tie-breaker leads")
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         before = term(cluster)
         spoil(cluster, *others(machines, first))
         keep_gil_busy(first)

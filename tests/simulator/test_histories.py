@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.histories import INVARIANTS, Search, run_search, told
+from tests.simulator.histories import INVARIANTS, Search, run_search, story_after
 from tests.simulator.mutants.mutant import Replacements
 from tests.simulator.mutants.roster import ROSTER_MUTANTS, old_leaders
 
@@ -26,7 +26,7 @@ def replaced(replacements: Replacements) -> Iterator[None]:
 
 def run_story(steps: str) -> None:
     """Run a sequence of steps. This raises `Violation` if an invariant breaks."""
-    with told(steps, Search()):
+    with story_after(steps, Search()):
         pass
 
 

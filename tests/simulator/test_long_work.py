@@ -11,7 +11,7 @@ from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from replidict.runtime import long_work
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.scenarios import until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -33,7 +33,7 @@ def elections_during_a_slow_clear(monkeypatch, shows_life):
 
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         write(cluster, first, cmd.Update([(encode_key(f"key/{n}"), encode(f"value {n}")) for n in range(KEYS)]))
         term = first.node.engine.state.term
         began = cluster.loop.now
@@ -44,7 +44,7 @@ def elections_during_a_slow_clear(monkeypatch, shows_life):
         write(cluster, first, cmd.Put(encode_key("after"), encode("value")))
         assert cluster.loop.now - began > 4 * cluster.options.election_timeout
         cluster.loop.run_until(cluster.loop.now + 20)
-        return a_leader(cluster).node.engine.state.term - term
+        return wait_for_leader(cluster).node.engine.state.term - term
 
 
 @pytest.mark.parametrize("shows_life", [True, False])
@@ -60,7 +60,7 @@ def test_short_work_does_not_delay_a_failover():
     """If the leader is cut off, it steps down and is replaced within seconds, even if every step calls `keep_alive`."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        first = a_leader(cluster)
+        first = wait_for_leader(cluster)
         others = [machine for machine in cluster.machines.values() if machine is not first]
         for machine in cluster.machines.values():
             machine.before_step = lambda node: node.keep_alive()

@@ -14,7 +14,7 @@ from replidict.local_copy.locks import HELD, LockSpec
 from replidict.local_copy.proposals import Write
 from replidict.options import Options
 from tests.simulator.connected import connected, hold_lock, wait
-from tests.simulator.connected_scenarios import started
+from tests.simulator.connected_scenarios import start_with_listeners
 from tests.simulator.run_under_faults import new_cluster
 
 pytestmark = pytest.mark.simulated
@@ -29,7 +29,7 @@ NUMBERS = count()
 def limited():
     """Yield a cluster that can take `CAPACITY` writes per second, its listeners, and its leader."""
     with new_cluster(1, 3, Options()) as cluster:
-        listeners, leader, _ = started(cluster)
+        listeners, leader, _ = start_with_listeners(cluster)
         cluster.network.bandwidth |= dict.fromkeys(permutations(cluster.machines, 2), CAPACITY * SIZE)
         yield cluster, listeners, leader
 
@@ -129,7 +129,7 @@ def test_the_end_of_a_job_is_not_shed():
 def test_a_stall_is_no_overload():
     """Writes that have queued up while the followers were paused are all sent, although little time is left."""
     with new_cluster(1, 3, Options(election_timeout=5)) as cluster:
-        _, leader, _ = started(cluster)
+        _, leader, _ = start_with_listeners(cluster)
         followers = [each for each in cluster.machines.values() if each is not leader]
         outcomes = []
         flood(cluster, [leader.node], 1, 1, outcomes)
@@ -147,7 +147,7 @@ def test_a_stall_is_no_overload():
 def test_a_distant_cluster_gets_large_batches():
     """A round trip of 0.4 seconds is not mistaken for congestion: all of 300 writes per second are confirmed."""
     with new_cluster(1, 3, Options()) as cluster:
-        listeners, leader, _ = started(cluster)
+        listeners, leader, _ = start_with_listeners(cluster)
         program = connected(listeners, leader.address, copy=())
         outcomes = []
         cluster.network.slow[program.name, leader.address] = 0.4
@@ -162,7 +162,7 @@ def test_the_first_burst_to_a_distant_cluster_is_confirmed(round_trip, writes):
     the few round trips that the timeout allows.
     """
     with new_cluster(1, 3, Options()) as cluster:
-        listeners, leader, _ = started(cluster)
+        listeners, leader, _ = start_with_listeners(cluster)
         program = connected(listeners, leader.address, copy=())
         cluster.network.slow[program.name, leader.address] = round_trip
         outcomes = burst(cluster, program.copy, writes)
@@ -187,7 +187,7 @@ def test_a_cluster_that_becomes_slow_keeps_its_throughput(round_trip):
     confirmed.
     """
     with new_cluster(1, 3, Options()) as cluster:
-        listeners, leader, _ = started(cluster)
+        listeners, leader, _ = start_with_listeners(cluster)
         program = connected(listeners, leader.address, copy=())
         outcomes = []
         flood(cluster, [program.copy], 3, 1, [])

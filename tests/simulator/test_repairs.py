@@ -16,7 +16,7 @@ from tests.simulator import repair_scenarios as scenarios
 from tests.simulator.damaged_machine import start
 from tests.simulator.repairs import simulate
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.scenarios import until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -68,6 +68,6 @@ def test_the_origin_of_a_cluster_never_changes(monkeypatch):
     monkeypatch.setattr(Elections, "_lead", inherit_an_entry)
     with new_cluster(0, 1, Options()) as cluster:
         cluster.start()
-        node = a_leader(cluster).node
+        node = wait_for_leader(cluster).node
         until(cluster, lambda: node.machine.level == LEVEL, "the level has risen")
         assert node.origin == "first"

@@ -19,10 +19,10 @@ from tests.simulator.__main__ import main, show, summary
 from tests.simulator.clients import Workload
 from tests.simulator.disk import disk_of
 from tests.simulator.failover_scenarios import a_leader_without_power_is_missed_in_time
-from tests.simulator.member_scenarios import change, made
+from tests.simulator.member_scenarios import complete_change, request_change
 from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.scenarios import until, wait_for_leader
 
 pytestmark = pytest.mark.simulated
 
@@ -104,7 +104,7 @@ def test_a_disk_that_hangs_at_the_start_delays_the_first_step() -> None:
     """
     with new_cluster(1, 1, Options()) as cluster:
         cluster.start()
-        machine = a_leader(cluster)
+        machine = wait_for_leader(cluster)
         lease, _ = machine.node.leases.ask(900.0)  # to end this lease, the next process asks for a step as it starts
         until(cluster, lambda: lease.granted, "the lease is granted")
         machine.crash()
@@ -149,7 +149,7 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
     before its log has been corrected (4.1)."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
-        old_leader = a_leader(cluster)
+        old_leader = wait_for_leader(cluster)
         assert old_leader.node is not None
         old_engine = old_leader.node.engine
         # The leader appends a change that reaches no other node, and crashes.
@@ -157,7 +157,7 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
             old_leader.address not in (sender, receiver) or not isinstance(message, AppendEntries)
         )
         old_engine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one, too, at this index
-        change(old_leader, AddMember("n4:7000", voter=False))
+        request_change(old_leader, AddMember("n4:7000", voter=False))
         until(
             cluster,
             lambda: "n4:7000" in old_engine.state.members.all and not old_engine.store.pending,
@@ -167,7 +167,7 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
         old_leader.crash()
 
         # The next leader commits another change at the same index.
-        made(cluster, AddMember("n5:7000", voter=False))
+        complete_change(cluster, AddMember("n5:7000", voter=False))
         committed = cluster.checker.members.latest
         assert committed.index == index and "n5:7000" in committed.all
 
@@ -180,7 +180,7 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
 
         # Once it gets entries, its two uncommitted ones are replaced.
         cluster.network.filter = None
-        a_leader(cluster)
+        wait_for_leader(cluster)
         assert restarted_engine.state.members == committed and old_leader.node.status().entries_deleted == 2
 
 
@@ -222,7 +222,7 @@ def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
     replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
     with new_cluster(1, 5, Options()) as cluster:
         cluster.start()
-        old_leader = a_leader(cluster)
+        old_leader = wait_for_leader(cluster)
         successor, follower, *_ = (machine for machine in cluster.machines.values() if machine is not old_leader)
         assert old_leader.node is not None and successor.node is not None
         old_engine = old_leader.node.engine

@@ -15,7 +15,7 @@ from replidict.node.serving import connected_processes
 from replidict.options import Options
 from replidict.raft import state
 from tests.simulator.connected import both_ways, connected, wait
-from tests.simulator.connected_scenarios import put_through, started
+from tests.simulator.connected_scenarios import put_through, start_with_listeners
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import put, until
 from tests.simulator.slow_link_scenarios import Programs
@@ -31,7 +31,7 @@ def cluster():
 
 def test_the_round_trip_follows_the_link(cluster):
     """The leader's measured round trip to each member matches that link's delay. A crashed member has none."""
-    _, leader, far = started(cluster)
+    _, leader, far = start_with_listeners(cluster)
     cluster.network.delay = 0.001, 0.001
     cluster.network.slow[leader.address, far.address] = 300.0  # a factor on the delay of 1 ms
     wait(cluster, 2.0)
@@ -61,7 +61,7 @@ def test_a_slow_link_is_remembered_after_its_programs_have_left(cluster, monkeyp
 
 def test_no_link_is_singled_out_if_all_members_are_far_apart(cluster):
     """If all links are equally slow, the round trips show that, and no link is reported as delayed."""
-    _, leader, _ = started(cluster)
+    _, leader, _ = start_with_listeners(cluster)
     cluster.network.delay = 0.12, 0.13
     wait(cluster, 5.0)
     assert min(leader.node.round_trips().values()) > 0.2 and not leader.node.engine.state.delays()
@@ -86,7 +86,7 @@ def test_a_dropped_write_names_the_slow_link(cluster, is_own):
 
 def with_keys(cluster, count, size):
     """Return the leader of a cluster that has such keys, and a program without a copy on a follower."""
-    listeners, leader, follower = started(cluster)
+    listeners, leader, follower = start_with_listeners(cluster)
     items = [(encode_key(f"k{number}"), encode(f"{number}|".ljust(size))) for number in range(count)]
     leader.node.proposals.submit(Write(cmd.Update(items), 100, lambda: None))
     wait(cluster, 1.0)
@@ -127,7 +127,7 @@ def test_a_timeout_names_the_slow_link_to_the_leader(cluster):
     """If a follower's write times out because the link from the leader is slow, the error says that the node is behind
     its leader, and doesn't blame the majority.
     """
-    _, leader, follower = started(cluster)
+    _, leader, follower = start_with_listeners(cluster)
     wait(cluster, 1.0)
     cluster.network.bandwidth[leader.address, follower.address] = 10_000
     write = put(follower, 1, "x" * 100_000)
@@ -140,7 +140,7 @@ def test_a_program_is_told_of_the_slow_link_behind_its_node(cluster):
     """If a program can't move to another node, and its node has a slow link from the leader, a write's timeout error
     names that leader, and doesn't blame the majority.
     """
-    listeners, leader, follower = started(cluster)
+    listeners, leader, follower = start_with_listeners(cluster)
     listeners.names |= {address: [follower.address] for address in cluster.machines}
     program = connected(listeners, follower.address)
     cluster.network.bandwidth[leader.address, follower.address] = 10_000
@@ -154,7 +154,7 @@ def test_a_timeout_names_the_slow_link_to_the_node(cluster):
     """If a write times out because the program's own link is slow, the error says that the node has not answered a
     ping, and doesn't blame the majority.
     """
-    listeners, leader, _ = started(cluster)
+    listeners, leader, _ = start_with_listeners(cluster)
     program = connected(listeners, leader.address)
     cluster.network.bandwidth |= dict.fromkeys(both_ways(program.name, cluster.machines), 10_000)
     write = put_through(program, "large", 100_000)
@@ -167,7 +167,7 @@ def test_a_moment_without_a_leader_does_not_restart_the_wait(cluster):
     """A program whose write is stuck on a bad link leaves that node in time, even if the node briefly has no leader
     meanwhile.
     """
-    listeners, leader, follower = started(cluster)
+    listeners, leader, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 1.0)
     cluster.network.mtu[program.name, follower.address] = 1400
@@ -185,7 +185,7 @@ def test_an_old_write_moves_no_program_after_an_election(cluster, copy):
     """A program doesn't change its node after an election because of an old write that was waiting for the previous
     leader.
     """
-    listeners, leader, follower = started(cluster)
+    listeners, leader, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address, copy=copy)
     wait(cluster, 1.0)
     connection = program.link.connection
@@ -207,7 +207,7 @@ def test_a_program_fails_over_while_dns_is_down(cluster, hangs):
         if not hangs:
             raise ReplidictError("the name can't be resolved")
 
-    listeners, _, follower = started(cluster)
+    listeners, _, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 1.0)
     program.resolve = resolve
@@ -222,7 +222,7 @@ def test_the_remembered_addresses_are_kept_up_to_date(cluster, monkeypatch):
     although the other members' addresses have changed since it connected.
     """
     monkeypatch.setattr(node_search, "LOOKUP_REFRESH", 2.0)
-    listeners, _, follower = started(cluster)
+    listeners, _, follower = start_with_listeners(cluster)
     listeners.names |= {address: ["gone:1"] for address in cluster.machines if address != follower.address}
     program = connected(listeners, follower.address)
     listeners.names.clear()
@@ -244,7 +244,7 @@ def test_another_cluster_at_a_remembered_address_stops_no_program(cluster, monke
         if not hangs:
             raise ReplidictError("the name can't be resolved")
 
-    listeners, _, follower = started(cluster)
+    listeners, _, follower = start_with_listeners(cluster)
     program = connected(listeners, follower.address)
     wait(cluster, 2.0)
     program.resolve = resolve

@@ -9,7 +9,7 @@ from replidict.fsm.values.codec import encode, encode_key
 from replidict.local_copy.proposals import Write
 from replidict.local_copy.watch_history import Interest
 from tests.simulator.checked_cluster import Cluster
-from tests.simulator.scenarios import a_leader, until
+from tests.simulator.scenarios import until, wait_for_leader
 from tests.simulator.watchers import LAGS, Watcher
 
 
@@ -17,7 +17,7 @@ def watchers_are_told_all(cluster: Cluster) -> None:
     """Watchers on every node get every change, even if many writes are applied together and some change several
     keys."""
     cluster.start()
-    leader = a_leader(cluster)
+    leader = wait_for_leader(cluster)
     watchers: list[Watcher] = []
     for machine in cluster.machines.values():
         for interest in (Interest(), Interest(prefix="a"), Interest(key=frozenset(("b",)))):

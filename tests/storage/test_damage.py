@@ -27,15 +27,15 @@ from tests.support.storage import (
     FRAME,
     WAL,
     Rig,
-    after_a_crash,
+    copy_node_files,
+    crash_and_reopen,
+    current_wal_bytes,
+    directory_in_memory,
     execute,
-    flip,
-    image,
-    in_memory,
+    flip_bit,
+    open_rig,
     put,
-    rig,
-    verdict,
-    written,
+    whole_or_error,
 )
 
 FLIPS = 100
@@ -47,7 +47,7 @@ LOSE_VOTE = (
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    with in_memory() as path:
+    with directory_in_memory() as path:
         yield path
 
 
@@ -55,25 +55,25 @@ def tmp_path() -> Iterator[Path]:
 def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
     """A killed node's directory, with a large database and a long write-ahead log, and its expected state."""
     path = tmp_path_factory.mktemp("victim")
-    with rig(path / "n", log_retain=100) as node:
+    with open_rig(path / "n", log_retain=100) as node:
         node.store.member.set_vote(1, "somebody")
         for number in range(3):
             node.perform(*[put(f"k{number}-{each}", b"value" * each) for each in range(60)])
             node.put_many(f"many{number}", 300, number)
-    with rig(path / "n", log_retain=100) as node:
+    with open_rig(path / "n", log_retain=100) as node:
         for number in range(40):
             node.put(f"late{number}", number)
-        return image(path / "n", path / "crashed"), node.everything()
+        return copy_node_files(path / "n", path / "crashed"), node.everything()
 
 
 def test_a_killed_node_is_whole(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
     """A killed node has all its data if nothing is damaged (guarantee: Durable)."""
-    assert verdict(image(victim[0], tmp_path / "n"), victim[1]) == "whole"
+    assert whole_or_error(copy_node_files(victim[0], tmp_path / "n"), victim[1]) == "whole"
 
 
 def size_of(file: Path) -> int:
     """The size of the file, without the part of a write-ahead log that was never written."""
-    return len(written(file.read_bytes())) if file.name == WAL else file.stat().st_size
+    return len(current_wal_bytes(file.read_bytes())) if file.name == WAL else file.stat().st_size
 
 
 @pytest.mark.mostly_slow
@@ -86,9 +86,9 @@ def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], 
     offsets = [*range(0, 128, 8), *(rng.randrange(size) for _ in range(FLIPS)), *range(size - FRAME, size, 500)]
     verdicts = []
     for offset in offsets:
-        copy = image(victim[0], tmp_path / "n")
-        flip(copy / name, offset, rng.randrange(8))
-        verdicts.append(verdict(copy, victim[1]))
+        copy = copy_node_files(victim[0], tmp_path / "n")
+        flip_bit(copy / name, offset, rng.randrange(8))
+        verdicts.append(whole_or_error(copy, victim[1]))
     refused = [each for each in verdicts if each != "whole"]
     assert len(refused) > len(offsets) // 4, "much of it is in use"
 
@@ -101,23 +101,23 @@ def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]
     step = 4096 if name == FILE_NAME else FRAME
     places = [0, 1, 100, *(rng.randrange(size) for _ in range(15)), *range(size - 3 * step, size, step), size - 1]
     for length in [*places, None]:
-        copy = image(victim[0], tmp_path / "n")
+        copy = copy_node_files(victim[0], tmp_path / "n")
         if length is None:
             (copy / name).unlink()
         else:
             os.truncate(copy / name, length)
-        assert verdict(copy, victim[1]) != "whole", f"cut off after {length}"
+        assert whole_or_error(copy, victim[1]) != "whole", f"cut off after {length}"
 
 
 def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
     """A node whose database was replaced by an older copy is refused, because it lacks acknowledged entries."""
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.put("k", 1)
-        old = image(tmp_path / "n", tmp_path / "old", mark=False)
+        old = copy_node_files(tmp_path / "n", tmp_path / "old", with_high_water_mark=False)
         node.put("k", 2)
         everything = node.everything()
     shutil.copy(tmp_path / "n" / "mark", old / "mark")
-    assert "already acknowledged" in verdict(old, everything)
+    assert "already acknowledged" in whole_or_error(old, everything)
 
 
 @pytest.mark.parametrize(
@@ -148,15 +148,15 @@ def test_what_does_not_fit_together_is_refused(
     victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str
 ) -> None:
     """Gaps, missing rows, wrong checksums and a lost vote are refused, with an error that names them."""
-    copy = image(victim[0], tmp_path / "n")
+    copy = copy_node_files(victim[0], tmp_path / "n")
     ((last,),) = execute(copy / FILE_NAME, "SELECT max(idx) FROM log")
     execute(copy / FILE_NAME, statement.format(middle=last - 20, last=last))
-    assert re.search(reason.format(middle=last - 20), verdict(copy, victim[1]))
+    assert re.search(reason.format(middle=last - 20), whole_or_error(copy, victim[1]))
 
 
 def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     """A snapshot with a flipped bit is refused or has another checksum, and a truncated one is refused."""
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
         original = node.snapshot(tmp_path / "snapshot")
     rng = random.Random(5)
@@ -168,7 +168,7 @@ def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     refused = 0
     for offset in [*range(0, 100, 3), *(rng.randrange(original.size) for _ in range(FLIPS))]:
         shutil.copy(original.path, copy)
-        flip(copy, offset, rng.randrange(8))
+        flip_bit(copy, offset, rng.randrange(8))
         try:
             checked = snapshot.check(copy)
         except StorageError:
@@ -259,7 +259,7 @@ def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> N
     for number in range(30):
         node.put(f"k{number}", "x" * 5000)
     fill_up(small_disk / "filler")
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert restarted.content() == node.content()
 
 

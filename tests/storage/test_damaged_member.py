@@ -25,9 +25,9 @@ from replidict.node import backups
 from replidict.storage.directory import FILE_NAME, identity_of
 from replidict.version import LEVEL
 from tests.support.clusters import STEADY, cluster, node_of, open_member, standing_still, wait_until
-from tests.support.command import inspect, on_disk
+from tests.support.command import directory_state, inspect
 from tests.support.repairs import wait_for_voters
-from tests.support.storage import FRAME, WAL, in_memory, rig, written
+from tests.support.storage import FRAME, WAL, current_wal_bytes, directory_in_memory, open_rig
 from tests.support.syncs import around_syncs
 
 SEEDS = int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1"))
@@ -84,7 +84,7 @@ class Member:
         log, or raises `StorageError`."""
         put_files(self.path, files)
         open_member(self.path.parent, self.addresses, 0, options=replace(STEADY, repair=False)).close()
-        with rig(self.path) as stored:
+        with open_rig(self.path) as stored:
             return stored.content(), stored.store.member.identity, stored.everything()
 
     def check_repair(self, files: Files) -> None:
@@ -103,7 +103,7 @@ class Member:
 def member() -> Iterator[Member]:
     """A member with a snapshot, a history and large values. Its latest writes are only in the write-ahead log."""
     rng = random.Random(0)
-    with in_memory() as root:
+    with directory_in_memory() as root:
         path = root / "n0"
         with (
             mock.patch.object(backups, "POLL_INTERVAL", 0.05),
@@ -137,7 +137,7 @@ def damaged_versions(name: str, data: bytes) -> Iterator[tuple[str, bytes | None
     yield "emptied", b""
     yield "zeroed", bytes(len(data))
     # Aim at the bytes that mean something.
-    used = written(data) if name == WAL else data
+    used = current_wal_bytes(data) if name == WAL else data
     offsets = [offset for offset, byte in enumerate(used) if byte] or [0]
     for seed in range(SEEDS * (5 if name in (FILE_NAME, WAL) else 1)):
         rng = random.Random(seed)
@@ -160,7 +160,7 @@ def as_if_torn(wal: bytes, damaged: bytes | None) -> bytes | None:
     """
     if damaged is None or len(damaged) < len(wal):
         return None
-    commits = [start for start in range(32, len(written(wal)), FRAME) if any(wal[start + 4 : start + 8])]
+    commits = [start for start in range(32, len(current_wal_bytes(wal)), FRAME) if any(wal[start + 4 : start + 8])]
     if not damaged.startswith(wal[: commits[-2]]):
         return None
     end = max(start + FRAME for start in commits if damaged.startswith(wal[: start + FRAME]))
@@ -213,10 +213,10 @@ def test_no_reader_changes_a_damaged_directory(member: Member, ending: str) -> N
         damages = {re.sub(r"\d+", "", damage): left for damage, left in damaged_versions(name, files[name])}
         for damage, left in damages.items():
             put_files(member.path, others if left is None else others | {name: left})
-            before = on_disk(member.path)
+            before = directory_state(member.path)
             identity_of(member.path)
             for location in (member.path, member.path / FILE_NAME):
                 assert inspect(location).exit_code in (0, 5), f"{name}: {damage}"
             with suppress(HistoryLost, StorageError):
                 Archive(member.path).at(None)
-            assert on_disk(member.path) == before, f"{name}: {damage}"
+            assert directory_state(member.path) == before, f"{name}: {damage}"

@@ -45,14 +45,14 @@ from tests.support.storage import (
     Failing,
     Rig,
     Scrubbing,
+    copy_node_files,
+    current_wal_bytes,
     execute,
-    flip,
-    image,
+    flip_bit,
+    open_rig,
     put,
-    raised,
-    rig,
-    verdict,
-    written,
+    raise_feature_level,
+    whole_or_error,
 )
 
 ORDERS = {f"order/{number}": f"order {number} is paid" for number in range(20)}
@@ -94,7 +94,7 @@ def test_a_failed_checkpoint_stops_the_node(tmp_path, monkeypatch):
     finds all writes in the write-ahead log.
     """
     monkeypatch.setattr(write_ahead_log, "FRAMES", 20)
-    with rig(tmp_path, wrap=Failing) as node:
+    with open_rig(tmp_path, wrap=Failing) as node:
         assert node.connection.execute("PRAGMA wal_autocheckpoint").fetchone() == (0,)
         before = node.file.read_bytes()
         node.wrapped.fails = "PRAGMA wal_checkpoint"
@@ -103,13 +103,13 @@ def test_a_failed_checkpoint_stops_the_node(tmp_path, monkeypatch):
                 node.put(f"k{number}", number)
     assert not isinstance(failure.value, DamagedStorageError)
     assert node.file.read_bytes() == before
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.content().items() >= node.content().items()
 
 
 def test_a_failed_write_of_the_mark_stops_the_node(tmp_path, monkeypatch):
     """A failed write of the high-water mark is ignored if the disk is full. Any other error raises `StorageError`."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         monkeypatch.setattr(high_water_mark, "write_at", Mock(side_effect=[OSError(errno.ENOSPC, "full"), FAILED]))
         node.store.file.note_applied(1)  # gets ENOSPC
         with pytest.raises(StorageError, match="Input/output error"):
@@ -153,9 +153,9 @@ def test_a_read_error_in_the_write_ahead_log_is_damage_at_the_start(tmp_path, mo
     """If the write-ahead log can't be read at startup, the error is a `DamagedStorageError`, which makes a member
     repair itself.
     """
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.put("k", 1)
-        path = image(tmp_path / "n", tmp_path / "killed")
+        path = copy_node_files(tmp_path / "n", tmp_path / "killed")
     open_file = Path.open
 
     class BadSectors(FileIO):
@@ -176,14 +176,14 @@ def test_only_a_failed_read_is_damage(tmp_path, code):
     """
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = getattr(sqlite3, f"SQLITE_{code}")
-    with rig(tmp_path) as node, pytest.raises(StorageError) as failure, node.store.file.errors("read"):
+    with open_rig(tmp_path) as node, pytest.raises(StorageError) as failure, node.store.file.errors("read"):
         raise error
     assert isinstance(failure.value, DamagedStorageError) is (code == "IOERR_READ")
 
 
 def test_a_failed_measurement_is_no_damage(tmp_path, monkeypatch):
     """An error while measuring the free disk space is a `StorageError`, but does not mark the files as damaged."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         monkeypatch.setattr(disk_space.DiskSpace, "measure", Mock(side_effect=FAILED))
         with pytest.raises(StorageError, match="measure the free space") as failure:
             node.store.measure()
@@ -210,20 +210,20 @@ def test_a_log_that_is_lost_in_a_power_cut_is_noticed(tmp_path, monkeypatch):
     synced = []
     mark = tmp_path / "n" / "mark"
     monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
-    raised(Rig(tmp_path / "n"), 7).close()
+    raise_feature_level(Rig(tmp_path / "n"), 7).close()
     synced.clear()
-    with rig(tmp_path / "n", log_retain=100) as node:
+    with open_rig(tmp_path / "n", log_retain=100) as node:
         for number in range(40):
             node.put("k", number)
         (durable,) = synced
         wal = node.wal()
         for left in (wal, None, b"", wal[: 32 + 5 * FRAME], bytes(len(wal))):
-            copy = image(tmp_path / "n", tmp_path / "copy")
+            copy = copy_node_files(tmp_path / "n", tmp_path / "copy")
             (copy / "mark").write_bytes(durable)
             (copy / WAL).unlink()
             if left is not None:
                 (copy / WAL).write_bytes(left)
-            assert ("whole" if left is wal else WAL) in verdict(copy, node.everything())
+            assert ("whole" if left is wal else WAL) in whole_or_error(copy, node.everything())
 
 
 def flush(node):
@@ -260,40 +260,40 @@ def test_a_log_that_another_program_has_copied_is_not_lost(tmp_path, monkeypatch
     synced = []
     mark = tmp_path / "n" / "mark"
     monkeypatch.setattr(high_water_mark, "sync_descriptor", lambda _: synced.append(mark.read_bytes()))
-    with rig(tmp_path / "n", log_retain=100) as node:
-        raised(node, 7).put("k", 1)
+    with open_rig(tmp_path / "n", log_retain=100) as node:
+        raise_feature_level(node, 7).put("k", 1)
         append(node)
         node.store.checkpoint()
         for change in changes:
             change(node)
         everything = node.everything()
-        read, lost, short = (image(tmp_path / "n", tmp_path / name) for name in ("read", "lost", "short"))
+        read, lost, short = (copy_node_files(tmp_path / "n", tmp_path / name) for name in ("read", "lost", "short"))
         for each in (lost, short):
             (each / "mark").write_bytes(synced[-1])
     execute(read / FILE_NAME, "SELECT * FROM log")
-    assert not (read / WAL).exists() and verdict(read, everything) == "whole"
+    assert not (read / WAL).exists() and whole_or_error(read, everything) == "whole"
     (lost / WAL).unlink()
-    assert (verdict(lost, everything) == "whole") is (changes in ([], [flush]))
+    assert (whole_or_error(lost, everything) == "whole") is (changes in ([], [flush]))
     os.truncate(short / WAL, 32 + 2 * FRAME)
-    assert "was cut off" in verdict(short, everything)
+    assert "was cut off" in whole_or_error(short, everything)
 
 
 def test_a_lost_log_is_noticed_after_a_power_cut_has_torn_the_mark(tmp_path):
     """A missing write-ahead log is noticed even if a power cut has interrupted a write of the high-water mark, so that
     only the mark's record of the log is new.
     """
-    with rig(tmp_path / "n", log_retain=100) as node:
-        raised(node, 7).put("k", 1)
+    with open_rig(tmp_path / "n", log_retain=100) as node:
+        raise_feature_level(node, 7).put("k", 1)
         node.store.checkpoint()
         mark = tmp_path / "n" / "mark"
         torn = bytearray(mark.read_bytes())
         node.put("k", 2)
-        lost = image(tmp_path / "n", tmp_path / "lost")
+        lost = copy_node_files(tmp_path / "n", tmp_path / "lost")
         node.store.checkpoint()
         torn[2048:2560] = mark.read_bytes()[2048:2560]  # the sector with the record of the log
         (lost / "mark").write_bytes(torn)
         (lost / WAL).unlink()
-        assert "is missing" in verdict(lost, node.everything())
+        assert "is missing" in whole_or_error(lost, node.everything())
 
 
 @pytest.mark.parametrize("then", ["nothing", "checkpoint", "background check"])
@@ -301,15 +301,15 @@ def test_a_log_that_another_program_has_truncated_is_not_cut_off(tmp_path, then)
     """Another program may run `wal_checkpoint(TRUNCATE)`, which is the usual advice for a large write-ahead log. The
     node keeps running, and is intact after a kill.
     """
-    with rig(tmp_path / "n", log_retain=100) as node, closing(Scrubbing(node)) as scrub:
-        raised(node, 7).put("k", 1)
+    with open_rig(tmp_path / "n", log_retain=100) as node, closing(Scrubbing(node)) as scrub:
+        raise_feature_level(node, 7).put("k", 1)
         execute(node.file, "PRAGMA wal_checkpoint(TRUNCATE)")
         node.put("k", 2)
         if then == "checkpoint":
             node.store.checkpoint()
         elif then == "background check":
             scrub.whole_pass()
-        assert verdict(image(tmp_path / "n", tmp_path / "killed"), node.everything()) == "whole"
+        assert whole_or_error(copy_node_files(tmp_path / "n", tmp_path / "killed"), node.everything()) == "whole"
 
 
 def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
@@ -318,8 +318,8 @@ def test_a_synced_log_is_checked_whatever_the_next_durability(tmp_path):
     """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        killed = image(tmp_path / "n", tmp_path / "killed")
-    flip(killed / WAL, (killed / WAL).read_bytes().index(b"order 10 is"), 0)
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
+    flip_bit(killed / WAL, (killed / WAL).read_bytes().index(b"order 10 is"), 0)
     with pytest.raises(DamagedStorageError, match="damaged in frame"):
         ReplicatedDict(killed, options=Options(durability="process")).close()
 
@@ -333,11 +333,11 @@ def test_the_size_is_recorded_only_while_it_holds(tmp_path):
         mark = read_mark(path)
         return mark is not None and mark.wal_bytes > 0
 
-    with rig(tmp_path / "n") as node:
-        raised(node, 6).put("k", 1)
+    with open_rig(tmp_path / "n") as node:
+        raise_feature_level(node, 6).put("k", 1)
         assert not recorded(tmp_path / "n")
-        raised(node, 7)
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        raise_feature_level(node, 7)
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     assert recorded(killed) and not recorded(tmp_path / "n")
     connect(killed / FILE_NAME, "process").close()
     assert not recorded(killed)
@@ -354,9 +354,9 @@ def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
     """`check_wal` reports no damage if a torn frame header in the last transaction looks like a commit. It does report
     a damaged header of a real commit.
     """
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.put("small", 1)
-        start = len(written(node.wal()))
+        start = len(current_wal_bytes(node.wal()))
         node.put("large", b"x" * 400_000)
         wal = bytearray(node.wal())
     # Find a frame whose header crosses a sector boundary, and make its first half claim to be a commit.
@@ -365,7 +365,7 @@ def test_a_frame_header_that_is_torn_is_no_commit(tmp_path):
     (tmp_path / WAL).write_bytes(wal)
     assert check_wal(tmp_path / FILE_NAME) is None
 
-    flip(tmp_path / WAL, start - FRAME + 8, 0)  # the salt of a real commit
+    flip_bit(tmp_path / WAL, start - FRAME + 8, 0)  # the salt of a real commit
     assert check_wal(tmp_path / FILE_NAME) is not None
 
 
@@ -379,7 +379,7 @@ def test_a_node_keeps_its_locks_if_its_files_are_read(tmp_path):
         "db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM fact').fetchall(); db.close()\n"
         "fcntl.lockf(open(sys.argv[1] + '-shm', 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 128)"
     )
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.put("k", 1)
         for file in tmp_path.iterdir():
             file.read_bytes()
@@ -398,13 +398,13 @@ def test_a_restore_says_which_part_it_can_save(tmp_path, where):
     """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        killed = image(tmp_path / "n", tmp_path / "killed node")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed node")
     saved = 19 if where == "its last transaction" else 10
     if where == "log entry":
         with closing(connect(killed / FILE_NAME, "fsync")) as db:
             db.execute("UPDATE log SET crc = 0 WHERE instr(command, ?)", (b"order 10 is",))
     else:
-        flip(killed / WAL, (killed / WAL).read_bytes().index(b"order %d is" % saved), 0)
+        flip_bit(killed / WAL, (killed / WAL).read_bytes().index(b"order %d is" % saved), 0)
     command = advised_command(killed)
     refused = run_cli(*command)
     assert refused.exit_code == 5 and f"--at {saved}" in refused.output
@@ -472,7 +472,7 @@ def test_the_entries_before_a_zeroed_page_are_saved(tmp_path):
         write_orders(d)
         for key in "abc":
             d[key] = key * 2500  # each needs a page of its own
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     connect(killed / FILE_NAME, "fsync").close()
     zero_page(killed / FILE_NAME, (killed / FILE_NAME).read_bytes().index(b"c" * 2500))
     assert restore_as_advised(killed).items() >= ORDERS.items()
@@ -501,7 +501,7 @@ def test_a_restore_without_the_database_must_be_confirmed(tmp_path):
         write_orders(d)
         runner_of(d).parts.automatic._take()  # take a snapshot
         d["late"] = 1
-        lost = image(tmp_path / "n", tmp_path / "lost")
+        lost = copy_node_files(tmp_path / "n", tmp_path / "lost")
         for folder in ("lost", "copy"):
             shutil.copytree(tmp_path / "n" / "snapshots", tmp_path / folder / "snapshots")
     (lost / FILE_NAME).unlink()
@@ -518,7 +518,7 @@ def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, mon
     """
     logger = Mock()
     monkeypatch.setattr("replidict.storage.archive.sources.logger", logger)
-    with rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
+    with open_rig(tmp_path / "n", founders=["a:1", "b:1"]) as node:
         node.put("k", 1)
         node.store.flush()
         node.append(put("k", 2))
@@ -526,7 +526,7 @@ def test_a_killed_member_without_history_gives_what_it_has_applied(tmp_path, mon
         node.store.file.note_applied(node.log.last_index)
         node.append(undecided)
         node.store.commit()
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     assert Archive(killed).at()["k"] == 2
     assert ("whether they were committed" in str(logger.warning.call_args)) is isinstance(undecided, cmd.Put)
 
@@ -570,7 +570,7 @@ def test_a_killed_node_waits_for_a_reader_in_its_process(tmp_path):
     """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     (killed / f"{FILE_NAME}-shm").write_bytes(bytes(32768))
     with ThreadPoolExecutor(1) as pool:
         with write_ahead_log.reading_database(killed / FILE_NAME) as db:
@@ -587,7 +587,7 @@ def test_a_reader_without_a_temporary_directory_says_so(tmp_path, monkeypatch):
     """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     (killed / f"{FILE_NAME}-shm").symlink_to(tmp_path / "nowhere" / "index")
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "nowhere"))
     with pytest.raises(StorageError, match="Set TMPDIR"):
@@ -671,7 +671,7 @@ def test_opening_does_not_wait_for_ever_for_a_reader_in_this_process(tmp_path, m
     monkeypatch.setattr(write_ahead_log, "READERS_WITHIN", 0.01)
     with ReplicatedDict(tmp_path / "d") as d:
         d["a"] = 1
-        killed = image(tmp_path / "d", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "d", tmp_path / "killed")
     with ThreadPoolExecutor() as pool, write_ahead_log.reading_database(killed / FILE_NAME):
         error = pool.submit(ReplicatedDict, killed).exception(30)
     assert "another thread of this process has been reading" in str(error)
@@ -707,7 +707,7 @@ def test_the_writes_before_a_bad_block_are_saved(tmp_path, monkeypatch):
     """
     with ReplicatedDict(tmp_path / "n") as d:
         write_orders(d)
-        killed = image(tmp_path / "n", tmp_path / "killed")
+        killed = copy_node_files(tmp_path / "n", tmp_path / "killed")
     bad = (killed / WAL).read_bytes().index(b"order 10 is")
     real_open = Path.open
     real_read_at = write_ahead_log.read_at
@@ -754,11 +754,11 @@ def test_a_member_that_is_being_repaired_is_not_restored_as_the_dict(stopped, tm
     where the member's old files are.
     """
     path = tmp_path / "member"
-    old = image(stopped, path / "damaged")
+    old = copy_node_files(stopped, path / "damaged")
     if stage in ("moving", "joining"):
         (path / "joining").touch()
     else:
-        with rig(path, founders=["a:1", "b:1"]) as node:
+        with open_rig(path, founders=["a:1", "b:1"]) as node:
             node.store.file.put_metadata(joined_at=50)
             if stage == "loading":
                 node.put("k", 1)
@@ -785,7 +785,7 @@ def test_each_pass_reads_the_database_from_the_disk(tmp_path, monkeypatch):
     """The scrubber drops the database from the operating system's cache, so it finds damage that the
     cache would hide.
     """
-    with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
+    with open_rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
         node.put("k", "precious")
         node.store.flush()
         node.store.file.renew_wal()
@@ -800,20 +800,20 @@ def test_damage_in_the_write_ahead_log_is_found(tmp_path, monkeypatch, caplog):
     """If the scrubber finds the write-ahead log damaged only on the disk, it rewrites the log from the cache and warns.
     If the cached copy is damaged too, the node stops.
     """
-    with rig(tmp_path / "n") as node, closing(Scrubbing(node)) as scrub:
-        raised(node, 7).put("k", 1)
+    with open_rig(tmp_path / "n") as node, closing(Scrubbing(node)) as scrub:
+        raise_feature_level(node, 7).put("k", 1)
         with monkeypatch.context() as patched:
             # Reads that bypass the cache return zeros.
             patched.setattr(WriteAheadLog.verify, "__defaults__", (lambda descriptor, size, offset: bytes(size),))
             scrub.whole_pass()
         wait_until(lambda: "rewritten from memory" in caplog.text, "the node warns")
-        assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
+        assert whole_or_error(copy_node_files(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
 
         # Now damage the file itself.
         node.put("k", 2)
         node.put("k", 3)
         scrub.whole_pass()
-        flip(tmp_path / "n" / WAL, 100, 0)  # in a page that SQLite no longer reads
+        flip_bit(tmp_path / "n" / WAL, 100, 0)  # in a page that SQLite no longer reads
         with pytest.raises(DamagedStorageError, match="damaged in frame 1"):
             scrub.whole_pass()
 
@@ -822,9 +822,9 @@ def test_a_read_error_is_damage(tmp_path, monkeypatch, caplog):
     """If the scrubber can't read the write-ahead log from the disk, it rewrites the log from the cache and warns. If
     reading the cache fails too, the node stops.
     """
-    with rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
+    with open_rig(tmp_path) as node, closing(Scrubbing(node)) as scrub:
         monkeypatch.setattr(WriteAheadLog.verify, "__defaults__", (Mock(side_effect=FAILED),))
-        raised(node, 7).put("k", 1)
+        raise_feature_level(node, 7).put("k", 1)
         scrub.whole_pass()
         wait_until(lambda: "rewritten from memory" in caplog.text, "the node warns")
         node.put("k", 2)
@@ -837,7 +837,7 @@ def test_a_damaged_structure_stops_the_node(stopped):
     """The background check stops a node whose database has a damaged free list, although all rows can still be read."""
     with ReplicatedDict(stopped) as d:
         copy_of(d).call_and_wait(copy_of(d).store.file.renew_wal)
-        flip(stopped / FILE_NAME, 39, 5)  # the number of free pages
+        flip_bit(stopped / FILE_NAME, 39, 5)  # the number of free pages
         runner_of(d).parts.file_check.run()
         wait_until(lambda: d.status().role == "stopped", "the node stops")
         with pytest.raises(DamagedStorageError, match=r"(?i)freelist"):
@@ -862,11 +862,11 @@ def test_a_damaged_history_is_reported(stopped, monkeypatch, caplog):
     monkeypatch.setattr(scrubber, "PASS_INTERVAL", 0.05)
     with ReplicatedDict(stopped, options=Options(log_retain=2)):
         segment = min(stopped.glob("history/*/*.log"))
-        flip(segment, 100, 0)
+        flip_bit(segment, 100, 0)
         wait_until(lambda: segment.name in caplog.text and any(stopped.glob("snapshots/*.db")), "it is replaced")
         assert dict(Archive(stopped).at(None)) == ORDERS
         (snapshot,) = stopped.glob("snapshots/*.db")
-        flip(snapshot, snapshot.read_bytes().index(b"is paid"), 0)
+        flip_bit(snapshot, snapshot.read_bytes().index(b"is paid"), 0)
         wait_until(lambda: snapshot.name in caplog.text, "the node warns again")
     inspected = run_cli("inspect", stopped)
     assert inspected.exit_code == 5 and segment.name in inspected.output and snapshot.name in inspected.output

@@ -18,14 +18,14 @@ from replidict.version import LEVEL, OLDEST
 from tests.support.storage import (
     Failing,
     Rig,
-    after_a_crash,
+    copy_node_files,
+    crash_and_reopen,
     execute,
     format_of,
-    image,
-    raised,
-    rig,
-    verdict,
+    open_rig,
+    raise_feature_level,
     what_inspect_says,
+    whole_or_error,
 )
 
 TABLES_OF_0_1_0 = {
@@ -48,7 +48,7 @@ def tables(file: Path) -> dict[str, str]:
 def test_a_new_file_is_as_the_first_release_writes_it(tmp_path: Path) -> None:
     """Until the cluster's level is raised, a database has only the tables and facts of format 1, with large values in
     their rows. So release 0.1.0 can still open it."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.put("k", "x" * 100_000)
         node.store.flush()
         assert format_of(node.file) == 1
@@ -61,7 +61,7 @@ def test_the_entry_that_raises_the_level_marks_the_file(tmp_path: Path) -> None:
     """The transaction that writes a `RaiseLevel` entry also upgrades the file format, so no crash can
     separate the two.
     """
-    with rig(tmp_path, wrap=Failing) as node:
+    with open_rig(tmp_path, wrap=Failing) as node:
         node.put("k", 1)
         node.wrapped.statements.clear()
         node.append_alone(cmd.RaiseLevel(2))
@@ -91,22 +91,22 @@ def test_an_interrupted_upgrade_changes_nothing(tmp_path: Path, statement: str) 
         node.store.commit()
     node.crash()
     assert format_of(tmp_path / FILE_NAME) == 1
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.everything() == everything
-        assert raised(restarted).machine.level == 2
+        assert raise_feature_level(restarted).machine.level == 2
 
 
 @pytest.mark.parametrize("flushed", [True, False])
 def test_the_level_is_there_after_a_restart(tmp_path: Path, flushed: bool) -> None:
     """After a restart, the level comes from the tables or from the log. It starts at 1 and never falls."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         assert node.machine.level == 1
-    node = raised(raised(Rig(tmp_path)), 1)
+    node = raise_feature_level(raise_feature_level(Rig(tmp_path)), 1)
     assert node.machine.level == 2, "an entry that asks for less changes nothing"
     node.put("k", 1)
     if flushed:
         node.store.flush()
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert restarted.store.applied.index == (restarted.log.last_index if flushed else 0)
         assert restarted.machine.level == 2
         assert restarted.content() == {"k": 1}
@@ -115,14 +115,14 @@ def test_the_level_is_there_after_a_restart(tmp_path: Path, flushed: bool) -> No
 
 def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
     """If another leader's log replaces the entry, the level isn't raised, but the database keeps its new format."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.put("k", 1)
         entry = node.append_alone(cmd.RaiseLevel(2))
         node.store.commit()
         node.log.truncate(entry.index)
         node.put("k", 2)
         node.store.flush()
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert (restarted.machine.level, restarted.machine.system_rows) == (1, {})
         assert restarted.store.file.format.number == 2
         assert restarted.content() == {"k": 2}
@@ -149,7 +149,7 @@ def test_tokens_go_on_where_a_recovery_raises_the_level(tmp_path: Path) -> None:
     node.crash()
     with survivors(tmp_path, []) as found:
         found.recover()
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.machine.level == 2
         assert restarted.machine.coordination.locks.token > 1 << 40
 
@@ -159,18 +159,18 @@ def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, lar
     """Each feature level has two file formats, without and with large values: 2 and 3 for level 2, and 4 and 5 for
     level 3. So release 0.2.0, which knows formats up to 3, refuses a file of level 3.
     """
-    with rig(tmp_path) as node:
-        raised(node)
+    with open_rig(tmp_path) as node:
+        raise_feature_level(node)
         node.put("k", "x" * 100_000 if large else 1)
         assert (format_of(node.file), node.store.file.format.level) == (3 if large else 2, 2)
-        raised(node, 3)
+        raise_feature_level(node, 3)
         assert (format_of(node.file), node.store.file.format.level) == (5 if large else 4, 3)
         taken = node.snapshot(tmp_path / "snapshot")
         assert taken.format == 4, "no snapshot stores large values apart"
         node.put("l", "y" * 100_000)
         assert format_of(node.file) == 5
         expected = node.content()
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert (restarted.content(), restarted.machine.level) == (expected, 3)
 
 
@@ -185,21 +185,21 @@ def set_system_rows(node: Rig, **rows: bytes | None) -> None:
 
 def test_named_rows_survive_a_restart(tmp_path: Path) -> None:
     """After a restart, a named row has its last value, and removed rows are gone."""
-    with rig(tmp_path) as node:
-        raised(node)
+    with open_rig(tmp_path) as node:
+        raise_feature_level(node)
         set_system_rows(node, a=b"1", b=b"2", c=b"3")
         set_system_rows(node, a=b"4", b=None)
         node.store.flush()
         set_system_rows(node, c=None, d=b"5")
         expected = dict(node.machine.system_rows)
         assert expected == {"level": b"\x02", "a": b"4", "d": b"5"}
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.machine.system_rows == expected
         set_system_rows(restarted, **{f"row{number}": b"x" for number in range(1000)})
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert len(restarted.machine.system_rows) == 1003
         set_system_rows(restarted, **dict.fromkeys(restarted.machine.system_rows))
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.machine.system_rows == {} and restarted.machine.level == 1
 
 
@@ -216,24 +216,24 @@ def test_named_rows_survive_a_restart(tmp_path: Path) -> None:
 def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement: str, reason: str) -> None:
     """If a row of the table `kept` was changed, renamed or lost, that is found when the node is opened or inspected,
     and before a snapshot is installed or restored."""
-    with rig(tmp_path / "n") as node:
-        raised(node)
+    with open_rig(tmp_path / "n") as node:
+        raise_feature_level(node)
         set_system_rows(node, a=b"1", b=b"2")
         made = node.snapshot(tmp_path / "snapshot")
         everything = node.everything()
-    path = image(tmp_path / "n", tmp_path / "copy", mark=False)
+    path = copy_node_files(tmp_path / "n", tmp_path / "copy", with_high_water_mark=False)
     for file in (path / FILE_NAME, made.path):
         execute(file, statement)
     assert reason in what_inspect_says(path)
-    assert reason in verdict(path, everything)
+    assert reason in whole_or_error(path, everything)
     with pytest.raises(StorageError, match=reason):
         snapshot.check(made.path)
 
 
 def test_inspect_names_a_damaged_entry(tmp_path: Path) -> None:
     """If the entry that raises the level is damaged, `inspect` says so, without a traceback."""
-    with rig(tmp_path, log_retain=100, founders=("local", "other")) as node:
-        raised(node).put("k", 1)
+    with open_rig(tmp_path, log_retain=100, founders=("local", "other")) as node:
+        raise_feature_level(node).put("k", 1)
     execute(tmp_path / FILE_NAME, "UPDATE log SET command = x'9205A178' WHERE idx = 1")
     assert "entry 1" in what_inspect_says(tmp_path)
 
@@ -247,14 +247,14 @@ def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, thei
     """A node at feature level `mine` installs a snapshot from one at level `theirs`. It then has exactly the source's
     state and level, but its database keeps the newer of the two formats.
     """
-    with rig(tmp_path / "source") as source, rig(tmp_path / "target") as target:
+    with open_rig(tmp_path / "source") as source, open_rig(tmp_path / "target") as target:
         source.put("k", 1)
         target.put("before", 1)
         if theirs == 2:
-            raised(source)
+            raise_feature_level(source)
             set_system_rows(source, a=b"1")
         if mine == 2:
-            raised(target)
+            raise_feature_level(target)
             set_system_rows(target, a=b"7", b=b"8")
             target.store.flush()
         for number in range(10):
@@ -266,15 +266,15 @@ def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, thei
         assert target.machine.level == source.machine.level == theirs
         assert format_of(target.file) == max(mine, theirs)
         expected = target.everything()
-    with rig(tmp_path / "target") as restarted:
+    with open_rig(tmp_path / "target") as restarted:
         assert restarted.everything() == expected
         assert restarted.machine.level == theirs
 
 
 def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
     """A node restored from a backup of format 2 has its values, even large ones, its level and other state."""
-    with rig(tmp_path / "source") as source:
-        raised(source)
+    with open_rig(tmp_path / "source") as source:
+        raise_feature_level(source)
         source.put("k", "x" * 100_000)
         set_system_rows(source, a=b"1")
         source.store.flush()
@@ -283,7 +283,7 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
         expected = dict(source.machine.system_rows)
     restore(tmp_path / "backup", tmp_path / "restored", "local")
     assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * OLDEST.level - 2
-    with rig(tmp_path / "restored") as restarted:
+    with open_rig(tmp_path / "restored") as restarted:
         assert restarted.content() == {"k": "x" * 100_000, "beside": 1}
         assert restarted.machine.system_rows.encoded.pop("token") > b"", (
             "tokens of locks go on above all that were granted"
@@ -294,7 +294,7 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
 
 def test_a_snapshot_of_a_later_format_is_refused_in_words(tmp_path: Path) -> None:
     """A snapshot or backup from a newer release is refused as such, and not reported as damaged."""
-    with rig(tmp_path / "source") as source:
+    with open_rig(tmp_path / "source") as source:
         source.put("k", 1)
         source.snapshot(tmp_path / "snapshot")
     execute(tmp_path / "snapshot", f"PRAGMA user_version = {schema.LATEST + 1}")

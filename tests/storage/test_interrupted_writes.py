@@ -21,7 +21,15 @@ from replidict.storage import database, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
 from replidict.storage.state import large_values, state_table
-from tests.support.storage import Rig, format_of, image, in_memory, odd, put, raised
+from tests.support.storage import (
+    Rig,
+    copy_node_files,
+    directory_in_memory,
+    format_of,
+    inconsistent_rows,
+    put,
+    raise_feature_level,
+)
 
 ERRORS: dict[str, list[Callable[[], BaseException]]] = {
     "others": [
@@ -45,9 +53,9 @@ LARGE = "x" * 300
 @pytest.fixture
 def base() -> Iterator[Path]:
     """A directory in memory that contains the file of a new node. Write-ahead logs are not preallocated."""
-    with in_memory() as path, pytest.MonkeyPatch.context() as patch:
+    with directory_in_memory() as path, pytest.MonkeyPatch.context() as patch:
         patch.setattr(database, "presize", lambda *_, **__: None)
-        raised(Rig(path / "new")).close()
+        raise_feature_level(Rig(path / "new")).close()
         yield path
 
 
@@ -149,7 +157,7 @@ def content_after_restart(path: Path) -> dict[Any, Any]:
     """Check that `inspect` finds no damage, open the file, and return its content."""
     assert inspect(path).damage is None
     with closing(Rig(path)) as rig:
-        assert not odd(rig), "nothing is left over"
+        assert not inconsistent_rows(rig), "nothing is left over"
         return rig.content()
 
 
@@ -176,7 +184,7 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
                     rig.store.commit()
                 with pytest.raises(StorageError, match=r"has stopped|damaged"):
                     rig.store.flush()
-            killed = [image(path, base / "killed")] if kind == "Ctrl-C or exit" else []
+            killed = [copy_node_files(path, base / "killed")] if kind == "Ctrl-C or exit" else []
             try:
                 rig.close()
             except (KeyboardInterrupt, SystemExit):
@@ -214,7 +222,7 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
     """If any statement fails while a snapshot is installed, the file contains either the old state (in format 2) or the
     whole snapshot (in format 4).
     """
-    source = raised(Rig(base / "source"), 3)
+    source = raise_feature_level(Rig(base / "source"), 3)
     for number in range(30):
         source.put(f"new{number}", number)
     source.store.flush()

@@ -26,24 +26,24 @@ from tests.support.storage import (
     FRAME,
     Rig,
     Scrubbing,
+    copy_node_files,
+    current_wal_bytes,
+    directory_in_memory,
     execute,
-    flip,
-    image,
-    in_memory,
-    odd,
+    flip_bit,
+    inconsistent_rows,
+    open_rig,
     put,
-    raised,
-    rig,
+    raise_feature_level,
     small_disk,
-    verdict,
     what_inspect_says,
-    written,
+    whole_or_error,
 )
 
 
 def filled_node(path, keys=LARGE_KEYS, level=JOURNAL_LEVEL):
     """Return a context manager for a node whose state table has this many keys."""
-    node = raised(Rig(path), level)
+    node = raise_feature_level(Rig(path), level)
     node.perform(*(put(f"k{number}", bytes(100)) for number in range(keys)))
     node.store.tidy()
     return closing(node)
@@ -66,7 +66,7 @@ def test_scattered_writes_change_few_pages(tmp_path):
     """
     with filled_node(tmp_path) as node:
         overwrite(node, range(0, LARGE_KEYS, 40))
-        assert len(written(node.wal())) < 40 * FRAME
+        assert len(current_wal_bytes(node.wal())) < 40 * FRAME
 
 
 @pytest.mark.parametrize(
@@ -117,8 +117,8 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
     monkeypatch.setattr(scrubber, "PIECE_BYTES", 1000)
     monkeypatch.setattr(state_table, "BATCH_ROWS", 2)
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", 2)
-    with in_memory() as root:
-        node = raised(Rig(root / "node"), JOURNAL_LEVEL)
+    with directory_in_memory() as root:
+        node = raise_feature_level(Rig(root / "node"), JOURNAL_LEVEL)
         for _ in range(12):
             store = node.store
             store.file.space.fits = lambda pages: rng.random() < 0.9
@@ -146,23 +146,23 @@ def test_every_reader_sees_the_latest_rows(monkeypatch, seed):
                 assert not store.journal.rows
             node.crash()
             node = Rig(root / "node")
-            assert node.machine.digest() == digest and not odd(node)
+            assert node.machine.digest() == digest and not inconsistent_rows(node)
         node.close()
         assert execute(node.file, "SELECT * FROM journal") == []
-        with rig(root / "node") as node:
+        with open_rig(root / "node") as node:
             assert state_table.load_state(node.connection, node.store.applied, journal=Overwrites()).digest() == digest
 
 
 @pytest.fixture(scope="module")
 def in_mid_merge():
     """The directory of a node that has crashed with three records, and everything that it held."""
-    with in_memory() as root:
+    with directory_in_memory() as root:
         with filled_node(root / "running") as node:
             for start in range(3):
                 overwrite(node, range(start, LARGE_KEYS, 10), ttl_ms=1000)
             node.store.merge_journal(MERGE_ROWS)
             node.store.tidy()
-            image(root / "running", root / "crashed")
+            copy_node_files(root / "running", root / "crashed")
             expected = node.everything()
         Rig(root / "crashed").crash()  # moves everything from the write-ahead log to the database
         yield root / "crashed", expected
@@ -183,8 +183,8 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
     outdated rows of the state table have correct checksums (guarantee: Fail-stop).
     """
     crashed, expected = in_mid_merge
-    path = image(crashed, tmp_path / "node")
-    with rig(path) as node, closing(Scrubbing(node)) as scrub:
+    path = copy_node_files(crashed, tmp_path / "node")
+    with open_rig(path) as node, closing(Scrubbing(node)) as scrub:
         node.connection.execute(statement)
         with pytest.raises(StorageError, match=finding):
             snapshot.create(node.store.file.uri, tmp_path / "snapshot")
@@ -192,7 +192,7 @@ def test_every_reader_notices_a_damaged_journal(tmp_path, in_mid_merge, statemen
             scrub.whole_pass()
     assert finding in find_damage(path).text
     assert finding in what_inspect_says(path)
-    assert finding in verdict(path, expected)
+    assert finding in whole_or_error(path, expected)
 
 
 @pytest.mark.slow
@@ -202,12 +202,12 @@ def test_a_flipped_bit_in_mid_merge_is_harmless_or_noticed(in_mid_merge):
     """
     crashed, expected = in_mid_merge
     size = (crashed / FILE_NAME).stat().st_size
-    assert verdict(image(crashed, crashed.with_name("copy")), expected) == "whole"
+    assert whole_or_error(copy_node_files(crashed, crashed.with_name("copy")), expected) == "whole"
     verdicts = []
     for offset in range(5000, size, size // (30 * int(os.environ.get("REPLIDICT_DAMAGE_SEEDS", "1")))):
-        path = image(crashed, crashed.with_name("copy"))
-        flip(path / FILE_NAME, offset, offset % 8)
-        verdicts.append(verdict(path, expected))  # `verdict` fails the test if data is lost unnoticed
+        path = copy_node_files(crashed, crashed.with_name("copy"))
+        flip_bit(path / FILE_NAME, offset, offset % 8)
+        verdicts.append(whole_or_error(path, expected))  # fails the test if data is lost unnoticed
     assert any("journal record" in each for each in verdicts) and any("state row" in each for each in verdicts)
 
 
@@ -216,7 +216,7 @@ def test_a_journal_that_was_loaded_takes_little_memory(tmp_path, in_mid_merge):
     for each number, it would take 250.
     """
     crashed, _ = in_mid_merge
-    with rig(image(crashed, tmp_path / "node")) as node:
+    with open_rig(copy_node_files(crashed, tmp_path / "node")) as node:
         tracemalloc.start()
         try:
             node.store.journal.load()
@@ -233,7 +233,7 @@ def test_a_start_after_a_crash_reads_the_log_and_the_journal_once(tmp_path):
     with ReplicatedDict(tmp_path / "running") as d:
         use_the_journal(d)
         with standing_still(d):
-            image(tmp_path / "running", tmp_path / "crashed")
+            copy_node_files(tmp_path / "running", tmp_path / "crashed")
     with (
         mock.patch.object(log, "load_log", wraps=log.load_log) as load_log,
         mock.patch.object(journal.RowJournal, "load", autospec=True, side_effect=journal.RowJournal.load) as load,

@@ -22,17 +22,17 @@ from tests.support.platforms import needs_linux
 from tests.support.storage import (
     Rig,
     Scrubbing,
+    copy_node_files,
     encode,
     execute,
-    flip,
+    flip_bit,
     format_of,
-    image,
-    odd,
+    inconsistent_rows,
+    open_rig,
     put,
-    raised,
-    rig,
-    verdict,
+    raise_feature_level,
     what_inspect_says,
+    whole_or_error,
 )
 
 LARGE = large_values.LARGE_BYTES
@@ -101,8 +101,8 @@ def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
     """A value that is longer than `LARGE_BYTES` is stored in a row of its own, and not in those of its entry and its
     key. A shorter one is stored in these two."""
     value = noise(length)
-    with rig(tmp_path, log_retain=100) as node:
-        raised(node)
+    with open_rig(tmp_path, log_retain=100) as node:
+        raise_feature_level(node)
         node.put("k", value)
         node.store.flush()
         (command,) = node.connection.execute("SELECT command FROM log ORDER BY idx DESC LIMIT 1").fetchone()
@@ -115,10 +115,10 @@ def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
             assert encode(value) in command and state == encode(value)
             assert format_of(node.file) == 2
         expected = node.everything()
-    with rig(tmp_path, log_retain=100) as restarted:
+    with open_rig(tmp_path, log_retain=100) as restarted:
         assert restarted.everything() == expected
         assert restarted.content() == {"k": value}
-        assert not odd(restarted)
+        assert not inconsistent_rows(restarted)
 
 
 def bytes_written() -> int:
@@ -132,15 +132,15 @@ def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
     table, each through the write-ahead log, would take four."""
     size = 256 * 1024
     number = 100
-    with rig(tmp_path, log_retain=20) as node:
-        raised(node)
+    with open_rig(tmp_path, log_retain=20) as node:
+        raise_feature_level(node)
         for each in range(20):
             node.put(f"k{each % 16}", noise(size))
         before = bytes_written()
         for each in range(number):
             node.put(f"k{each % 16}", noise(size))
         assert (bytes_written() - before) / (size * number) < 2.15
-        assert not odd(node)
+        assert not inconsistent_rows(node)
 
 
 # -- deleting -------------------------------------------------------------------------------------------------------
@@ -151,16 +151,16 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
     value = noise(LARGE + 10)
     encoded = encode(value)
     heads = b"\xc5" + len(encoded).to_bytes(2)
-    with rig(tmp_path, log_retain=100) as node:
-        raised(node)
+    with open_rig(tmp_path, log_retain=100) as node:
+        raise_feature_level(node)
         node.perform(put(f"{heads!r}", heads * 5), put("inside", heads + encoded), put("k", value), put("again", value))
         node.put("one letter", heads * (LARGE // 2))
         expected = node.everything()
         node.store.flush()
         assert count_rows(node.connection, "large_value") == 4
-    with rig(tmp_path, log_retain=100) as restarted:
+    with open_rig(tmp_path, log_retain=100) as restarted:
         assert restarted.everything() == expected
-        assert not odd(restarted)
+        assert not inconsistent_rows(restarted)
 
 
 @pytest.mark.mostly_slow
@@ -180,7 +180,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
     monkeypatch.setattr(log, "COMPACT_STEP", rng.choice((1, 7, 5_000)))
     monkeypatch.setattr(log, "MEMORY_BYTES", rng.choice((500, 1 << 20)))
     retain = rng.choice((0, 3, 30))
-    node = raised(Rig(tmp_path / "n", log_retain=retain))
+    node = raise_feature_level(Rig(tmp_path / "n", log_retain=retain))
     crashes = 0
     installed = 0
     request.addfinalizer(lambda: node.crash())
@@ -226,7 +226,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
             installed += 1
         else:
             node.perform(*(operation() for _ in range(rng.randint(1, 3))))
-        assert not odd(node), step
+        assert not inconsistent_rows(node), step
     assert crashes and installed
     node.store.flush()
     assert inspect(tmp_path / "n").digest == node.machine.digest()
@@ -238,7 +238,7 @@ def test_the_file_has_exactly_the_rows_that_are_needed(
 def fill(node: Rig) -> None:
     """Write large and small values. Some are overwritten, and the last ones are only in the log."""
     rng = random.Random(1)
-    raised(node)
+    raise_feature_level(node)
     for number in range(12):
         node.perform(*(put(f"k{each}", rng.randbytes(rng.choice((10, LARGE + 1, 3 * LARGE)))) for each in range(6)))
         if number == 9:
@@ -251,7 +251,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
     snapshots = []
     for limit in (LARGE, 1 << 30):
         monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
-        with rig(tmp_path / f"n{limit}", log_retain=5) as node:
+        with open_rig(tmp_path / f"n{limit}", log_retain=5) as node:
             fill(node)
             node.store.flush()
             assert count_rows(node.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
@@ -265,19 +265,19 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
 
     # A node that has large values of its own can install such a snapshot, and then store new ones.
     monkeypatch.setattr(large_values, "LARGE_BYTES", LARGE)
-    with rig(tmp_path / "to") as other:
+    with open_rig(tmp_path / "to") as other:
         fill(other)
         other.install(first)
-        assert other.content() == expected and not odd(other)
+        assert other.content() == expected and not inconsistent_rows(other)
         assert count_rows(other.connection, "large_value") == 0, "they are copied into their rows"
         other.perform(put("k1", noise(LARGE * 2)))
         other.store.flush()
-        assert count_rows(other.connection, "large_state") == 1 and not odd(other)
+        assert count_rows(other.connection, "large_state") == 1 and not inconsistent_rows(other)
 
 
 def test_inspect_shows_whole_entries(tmp_path: Path) -> None:
     """`inspect` returns the last log entries complete with their large values, which are stored in another table."""
-    with rig(tmp_path, log_retain=100) as node:
+    with open_rig(tmp_path, log_retain=100) as node:
         fill(node)
         expected = node.everything()[-1][-5:]
     found = inspect(tmp_path, last=5)
@@ -305,7 +305,7 @@ DAMAGE = [
 def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
     """A directory with some large values that only the state needs, and others that only the log needs."""
     path = tmp_path_factory.mktemp("filled")
-    with rig(path / "n", log_retain=3, founders=("local", "other")) as node:
+    with open_rig(path / "n", log_retain=3, founders=("local", "other")) as node:
         fill(node)
         node.put("last", noise(LARGE + 1))
         node.store.flush()
@@ -322,26 +322,26 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, .
 def test_a_damaged_index_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
     """A node does not start if the index of `large_state` is damaged, because it determines which values are still
     needed."""
-    path = image(filled[0], tmp_path / "copy", mark=False)
+    path = copy_node_files(filled[0], tmp_path / "copy", with_high_water_mark=False)
     execute(path / FILE_NAME, "PRAGMA wal_checkpoint(TRUNCATE)")
     find = "SELECT rootpage * page_size FROM sqlite_master, pragma_page_size WHERE name GLOB '*index_large_state*'"
     ((end_of_page,),) = execute(path / FILE_NAME, find)
-    flip(path / FILE_NAME, end_of_page - 1, 0)  # the end of the first entry
-    assert "index" in what_inspect_says(path) and "index" in verdict(path, filled[1])
+    flip_bit(path / FILE_NAME, end_of_page - 1, 0)  # the end of the first entry
+    assert "index" in what_inspect_says(path) and "index" in whole_or_error(path, filled[1])
 
 
 @pytest.mark.parametrize(("statement", "reason"), DAMAGE)
 def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str) -> None:
     """A large value that was changed, moved or lost is detected when the node starts, by `inspect`, by the scrubber,
     and when a snapshot is created."""
-    path = image(filled[0], tmp_path / "copy", mark=False)
+    path = copy_node_files(filled[0], tmp_path / "copy", with_high_water_mark=False)
     execute(path / FILE_NAME, statement)
     assert reason in what_inspect_says(path)
-    assert reason in verdict(path, filled[1])
+    assert reason in whole_or_error(path, filled[1])
     if "state" in reason:
         with pytest.raises(StorageError, match=reason):
             snapshot.create((path / FILE_NAME).absolute().as_uri(), tmp_path / "snapshot")
-    path = image(filled[0], tmp_path / "running", mark=False)
+    path = copy_node_files(filled[0], tmp_path / "running", with_high_water_mark=False)
     node = Rig(path, log_retain=3)
     node.connection.execute(statement)
     with closing(Scrubbing(node)) as scrub, pytest.raises(StorageError, match=reason):

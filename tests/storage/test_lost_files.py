@@ -13,9 +13,9 @@ from replidict import ReplicatedDict, ReplidictError, StorageError
 from replidict.http import asgi
 from replidict.storage.lost_files import RECENT_NS, FilesLostError, OpenFiles
 from tests.support.clusters import alone, cluster, leader_of, wait_until
-from tests.support.command import out
+from tests.support.command import stdout_of
 from tests.support.internals import runner_of
-from tests.support.share import opened
+from tests.support.share import open_shared
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed or renamed")
 
@@ -120,7 +120,7 @@ def test_it_completes_no_majority(tmp_path):
         second.close()
         with pytest.raises(ReplidictError):
             first.set("with it", 3, timeout=1)
-        out(leader, "backup", tmp_path / "backup")
+        stdout_of(leader, "backup", tmp_path / "backup")
     assert restored(tmp_path / "backup", tmp_path / "new") == {"before": 1}
 
 
@@ -133,7 +133,7 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
     """
     monkeypatch.setattr("replidict.storage.lost_files.ANSWER_WITHIN", 60)
     path = tmp_path / "d"
-    with opened(path, share=share) as d:
+    with open_shared(path, share=share) as d:
         d["precious"] = 1
         if loss == "emptied":
             shutil.rmtree(path / "history")
@@ -142,7 +142,7 @@ def test_a_newcomer_is_told_the_cause(tmp_path, monkeypatch, share, loss):
         else:
             shutil.rmtree(path)
         with pytest.raises(StorageError, match=CAUSE):
-            opened(path, share=share)
+            open_shared(path, share=share)
         with pytest.raises(StorageError, match=CAUSE):
             d["after"] = 2
         assert d["precious"] == 1

@@ -22,7 +22,7 @@ from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, 
 from replidict.storage.state.state_table import DELETE_AT_ONCE
 from tests.support.clusters import no_descriptor_left, wait_until
 from tests.support.internals import copy_of
-from tests.support.storage import RATE, Rig, Scrubbing, raised, rig
+from tests.support.storage import RATE, Rig, Scrubbing, open_rig, raise_feature_level
 
 
 def filled(path: Path, count: int, value: object) -> closing[Rig]:
@@ -92,7 +92,7 @@ def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr("replidict.storage.state.state_table.WHOLE_BYTES", 1)
     monkeypatch.setattr("replidict.fsm.outcomes.MAX_SESSIONS", 3)
     monkeypatch.setattr("replidict.storage.state.large_values.LARGE_BYTES", rng.choice((255, 100_000)))
-    with rig(tmp_path, log_retain=rng.choice((0, 30))) as node, closing(Scrubbing(node)) as scrub:
+    with open_rig(tmp_path, log_retain=rng.choice((0, 30))) as node, closing(Scrubbing(node)) as scrub:
         node.put("first", 0)
         node.perform_alone(cmd.RaiseLevel(2))
         for number in range(400):
@@ -214,7 +214,7 @@ def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None
     """When most keys have been deleted, the file shrinks in small steps until it is less than twice as large as its
     content. The content stays the same."""
     keys = [f"{'old' if number % 10 else 'kept'}/{number}" for number in range(400)]
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         for key in keys:
             node.put(key, "x" * 100_000)
         node.store.flush()
@@ -231,15 +231,17 @@ def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None
             pages.append(node.store.file.pages()[0])
         assert max(before - after for before, after in pairwise(pages)) <= SHRINK_PAGES + 1  # with a pointer map page
         assert node.file.stat().st_size < 2 * 40 * 100_000
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         assert node.content() == content
 
 
 def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
     """After a mass deletion, the node deletes the rows in short steps, and scrubbing continues once they are gone."""
     keys = 2 * DELETE_AT_ONCE
-    with rig(tmp_path) as node, closing(Scrubbing(node, slowness=0.0005)) as scrub:
-        raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
+    with open_rig(tmp_path) as node, closing(Scrubbing(node, slowness=0.0005)) as scrub:
+        raise_feature_level(node, 3).perform(
+            cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)])
+        )
         node.store.flush()
         node.perform(cmd.DeletePrefix("old/"))
         shrinker = Shrinker(node.store, scrub._time)
@@ -260,8 +262,10 @@ def test_leftover_rows_are_deleted_oldest_first(tmp_path: Path) -> None:
     search its whole freelist for each page that it removes from the file.
     """
     keys = 2 * DELETE_AT_ONCE
-    with rig(tmp_path) as node:
-        raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
+    with open_rig(tmp_path) as node:
+        raise_feature_level(node, 3).perform(
+            cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)])
+        )
         node.store.flush()
         first, last = node.connection.execute("SELECT min(position), max(position) FROM state").fetchone()
         node.perform(cmd.DeletePrefix("old/"))
@@ -327,7 +331,7 @@ def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interv
     """The longer a measurement of the file took, the later the shrinker repeats it, up to 30 seconds. A measurement can
     take seconds if native calls hold the GIL, and must leave time for other work.
     """
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         times = [0.0]
         shrinker = Shrinker(node.store, lambda: sum(times))
         monkeypatch.setattr(node.store, "measure", lambda: times.append(took) or 1)
@@ -338,7 +342,7 @@ def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interv
 
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
     """While values are overwritten again and again, the file doesn't keep shrinking and growing."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         now = 0.0
         shrinker = Shrinker(node.store, lambda: now)
         pages = []

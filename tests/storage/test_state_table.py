@@ -17,7 +17,17 @@ from replidict.storage import scrubber
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.state import journal, state_table
 from replidict.storage.state.state_table import GATHER_BYTES, GATHER_ROWS, GATHER_ROWS_AGAIN, REST_ENTRIES
-from tests.support.storage import Rig, encode, execute, image, in_memory, put, raised, rig, verdict
+from tests.support.storage import (
+    Rig,
+    copy_node_files,
+    directory_in_memory,
+    encode,
+    execute,
+    open_rig,
+    put,
+    raise_feature_level,
+    whole_or_error,
+)
 
 MIB = 1024 * 1024
 
@@ -56,7 +66,7 @@ def values_after_a_mass_deletion() -> Iterator[cmd.Operation]:
 
 @pytest.fixture
 def one() -> Iterator[Rig]:
-    with in_memory() as path, rig(path) as opened:
+    with directory_in_memory() as path, open_rig(path) as opened:
         yield opened
 
 
@@ -93,9 +103,9 @@ def test_an_outdated_row_is_noticed_after_a_kill(one: Rig, tmp_path) -> None:
     one.connection.execute("CREATE TABLE earlier AS SELECT * FROM state")
     one.put_many("k", state_table.GATHER_ENTRIES, "new")
     one.store.update_table()
-    killed = image(one.directory.path, tmp_path / "killed")
+    killed = copy_node_files(one.directory.path, tmp_path / "killed")
     execute(killed / FILE_NAME, "REPLACE INTO state SELECT * FROM earlier")
-    assert "diverged" in verdict(killed, one.everything())
+    assert "diverged" in whole_or_error(killed, one.everything())
 
 
 def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, monkeypatch) -> None:
@@ -107,7 +117,7 @@ def test_a_step_that_leaves_changes_behind_stores_the_right_digest(one: Rig, mon
     monkeypatch.setattr(journal, "LARGE_KEYS", 5)
     monkeypatch.setattr(journal, "DUE_SHARE", 4)
     rng = random.Random(0)
-    store = raised(one, journal.JOURNAL_LEVEL).store
+    store = raise_feature_level(one, journal.JOURNAL_LEVEL).store
     store.file.space.fits = lambda pages: rng.random() < 0.7
     digests = {}
     times_behind = 0

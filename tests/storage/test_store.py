@@ -36,7 +36,17 @@ from replidict.storage.write_ahead_log import log_bytes
 from replidict.version import LEVEL
 from tests.support.platforms import needs_linux
 from tests.support.state_machine import reloaded
-from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
+from tests.support.storage import (
+    FRAME,
+    Failing,
+    Rig,
+    copy_node_files,
+    crash_and_reopen,
+    current_wal_bytes,
+    open_rig,
+    put,
+    raise_feature_level,
+)
 
 # -- commits --------------------------------------------------------------------------------------------------------
 
@@ -59,7 +69,7 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     assert executed.count("BEGIN IMMEDIATE") == executed.count("COMMIT") == 1
     assert (executed[0], executed[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
     assert node.log.durable_index == cut + 499
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert (restarted.log.last_index, restarted.log.last_term) == (cut + 499, 2)
         assert (restarted.store.member.term, restarted.store.member.voted_for) == (2, "another")
 
@@ -70,7 +80,7 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
 def test_a_small_commit_is_one_statement(tmp_path: Path, entries, value, statements) -> None:
     """Each statement releases the GIL, so a few small entries are committed by their INSERT alone. Whatever needs
     several statements is still one transaction."""
-    with closing(raised(Rig(tmp_path, wrap=Failing), LEVEL)) as node:
+    with closing(raise_feature_level(Rig(tmp_path, wrap=Failing), LEVEL)) as node:
         for _ in range(entries):
             node.append(put("k", value))
         node.wrapped.statements.clear()
@@ -78,14 +88,14 @@ def test_a_small_commit_is_one_statement(tmp_path: Path, entries, value, stateme
         executed = node.wrapped.statements
         assert statements in (None, len(executed))
         assert statements == 1 or (executed[0], executed[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
-        with after_a_crash(node) as restarted:
+        with crash_and_reopen(node) as restarted:
             assert restarted.log.last_index == node.log.last_index
 
 
 def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
     """Each commit syncs the write-ahead log. Deleted pages are not overwritten with zeros, and statement journals are
     not written to temporary files: each would write a large value once more."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         for name, value in {"journal_mode": "wal", "synchronous": 2, "secure_delete": 0, "temp_store": 2}.items():
             assert node.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
 
@@ -93,7 +103,7 @@ def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
 def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> None:
     """After a large transaction, such as the installation of a snapshot, the write-ahead log soon shrinks again."""
     limit = log_bytes(4096)
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.perform(cmd.Update([(encode_key(number), bytes(1024 * 1024)) for number in range(40)]))
         sizes = [len(node.wal())]
         for number in range(2 * GATHER_ENTRIES):
@@ -113,7 +123,7 @@ def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     index = node.log.last_index
     node.store.member.set_members(schema.Members(index, ["local"], []))
     node.store.flush()
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert restarted.store.applied.index == restarted.store.member.members.index == index
 
 
@@ -127,7 +137,7 @@ def test_a_step_of_the_table_waits_for_the_members(tmp_path: Path, monkeypatch: 
     node.store.member.set_members(schema.Members(index, ["local"], []))
     assert node.store.table.due
     node.store.update_table()
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         is_in_table = restarted.store.applied.index >= index
         assert not is_in_table or restarted.store.member.members.index == index
 
@@ -138,21 +148,21 @@ def test_a_vote_in_a_term_that_is_already_stored_survives_a_crash(tmp_path: Path
     for voted_for in (None, "other"):
         node.store.member.set_vote(5, voted_for)
         node.store.commit()
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert (restarted.store.member.term, restarted.store.member.voted_for) == (5, "other")
 
 
 def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
     """If a snapshot says that a member was removed, the node forgets the id of that member, too, because another node
     may join at its address (thesis 4.1)."""
-    with rig(tmp_path / "source") as source:
+    with open_rig(tmp_path / "source") as source:
         source.put("k", 1)
         taken = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
     node = Rig(tmp_path / "n", founders=["local", "other"])
     node.store.member.set_first_seen({"other": "a disk"})
     node.install(taken)
     assert node.store.member.pins.node_ids == {}
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert restarted.store.member.members.voters == ["local"]
         assert restarted.store.member.pins.node_ids == {}
 
@@ -181,7 +191,7 @@ def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCapture
         node.log.truncate(last + 1)
     node.close()
     assert caplog.text == ""
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.content()["k"] in (4, "waits")
 
 
@@ -195,10 +205,10 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
         node.commit([entry for each in range(number, number + 8) for entry in node.append(put(f"k{each % 50}", each))])
         assert node.log.last_index - node.store.applied.index <= GATHER_ENTRIES + 9
     expected = node.content()
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert list(restarted.content().items()) == list(expected.items()), "in insertion order"
         assert 0 < restarted.replayed <= GATHER_ENTRIES + 9
-    with rig(tmp_path) as restarted:
+    with open_rig(tmp_path) as restarted:
         assert restarted.replayed == 0, "closed properly: nothing to replay"
         assert restarted.content() == expected
 
@@ -208,7 +218,7 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
     them, nor for a checkpoint of many. A restart still has few entries to replay."""
     keys = 20_000
     rng = random.Random(1)
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.perform(
             cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)])
         )
@@ -218,30 +228,32 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
             assert node.store.applied.index - before <= 20, "about 64 keys"
             assert node.log.last_index - node.store.applied.index <= GATHER_ENTRIES + 1
             if number > GATHER_ENTRIES + 64:  # the steps have begun
-                assert len(written(node.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
+                assert len(current_wal_bytes(node.wal())) < 3 * CHECKPOINT_PAGES * FRAME, (
+                    "the next checkpoint has little to copy"
+                )
 
 
 def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
     inspection and a restart find the state after the step."""
     monkeypatch.setattr(state_table, "BATCH_ROWS", 3)
-    with rig(tmp_path / "node") as node:
+    with open_rig(tmp_path / "node") as node:
         large = "x" * 20_000
-        raised(node, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
+        raise_feature_level(node, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
         node.perform(put("shrinks", large), put("grows", 1), *[put(f"k{number}", 1) for number in range(4)])
         node.store.tidy()
         node.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
         node.perform(*[put(f"k{number}", 2) for number in range(4)])
         images: list[Path] = []
         node.store.file.space.fits = lambda pages: False
-        node.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
+        node.store.checkpoint = lambda: images.append(copy_node_files(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
         node.store.flush()
         assert len(images) == 7, "two pieces of rewritten rows, and five of deletions"
-        for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
+        for path in [*images, copy_node_files(tmp_path / "node", tmp_path / "end")]:
             uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
             assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
             snapshot.check_source(uri)
-            with rig(path) as restarted:
+            with open_rig(path) as restarted:
                 assert (restarted.content(), restarted.machine.digest()) == (node.content(), node.machine.digest())
                 counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]
                 assert restarted.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
@@ -255,8 +267,10 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
     """A step only records that many rows are removed. Until the last is deleted, a snapshot and a restart find the
     state without them, also after a second mass deletion, or when the disk fills up."""
     monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
-    with rig(tmp_path / "node") as one:
-        raised(one, 3).perform(cmd.Update([(encode_key(f"{'abcd'[n % 4]}/{n}"), b"\x01") for n in range(1200)]))
+    with open_rig(tmp_path / "node") as one:
+        raise_feature_level(one, 3).perform(
+            cmd.Update([(encode_key(f"{'abcd'[n % 4]}/{n}"), b"\x01") for n in range(1200)])
+        )
         one.store.flush()
         images = count()
 
@@ -266,9 +280,9 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
         def check(expected: int) -> None:
             """Check that the table has `expected` rows, and that a snapshot and a restart see only the live keys."""
             assert rows(one) == expected
-            path = image(tmp_path / "node", tmp_path / str(next(images)))
+            path = copy_node_files(tmp_path / "node", tmp_path / str(next(images)))
             taken = snapshot.create(f"{(path / FILE_NAME).as_uri()}?mode=ro", tmp_path / "snapshot")
-            with rig(path) as restarted:
+            with open_rig(path) as restarted:
                 assert restarted.content() == one.content() and rows(restarted) == taken.keys == len(one.content())
 
         for prefix, before, after in [("a/", 1200, 1100), ("b/", 1100, 1000)]:
@@ -298,18 +312,18 @@ def test_a_leftover_name_may_be_written_again(tmp_path: Path, monkeypatch: pytes
     crash.
     """
     monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
-    with rig(tmp_path / "node") as node:
-        raised(node, 3).perform(*[cmd.Expiring(put(f"k{number}", 1), 1000, None) for number in range(300)])
+    with open_rig(tmp_path / "node") as node:
+        raise_feature_level(node, 3).perform(*[cmd.Expiring(put(f"k{number}", 1), 1000, None) for number in range(300)])
         node.store.flush()
         node.perform(*[put(f"k{number}", 2) for number in range(300)])
         node.store.write_changes()
         assert len(node.store.table.leftover.names) == 300
         node.perform(cmd.Expiring(put("k7", 3), 1000, None))
         node.store.write_changes()
-        crashed = image(tmp_path / "node", tmp_path / "crashed")
+        crashed = copy_node_files(tmp_path / "node", tmp_path / "crashed")
         digest = node.machine.digest()
     for path in (crashed, tmp_path / "node"):
-        with rig(path) as restarted:
+        with open_rig(path) as restarted:
             assert restarted.machine.digest() == digest
 
 
@@ -317,7 +331,7 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
     """The step that applies a mass deletion neither deletes the rows nor updates the digest. The next few writes do,
     and a crash before that loses nothing.
     """
-    with rig(tmp_path / "node") as node:
+    with open_rig(tmp_path / "node") as node:
         keys = [encode_key(f"old/{number}") for number in range(GATHER_ROWS_AGAIN + 1)]
         node.perform(cmd.Update([(key, b"\x01") for key in keys]))
         node.store.flush()
@@ -326,7 +340,7 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
         for number in range(REST_ENTRIES):
             node.put("new", number)
         assert node.store.applied.rows == len(keys) and not node.machine.digest_is_slow()
-        with rig(image(tmp_path / "node", tmp_path / "crashed")) as crashed:
+        with open_rig(copy_node_files(tmp_path / "node", tmp_path / "crashed")) as crashed:
             assert crashed.content() == node.content() == {"new": REST_ENTRIES - 1}
         node.store.update_table()
         assert node.store.applied.rows == len(state_of(node)) == 1
@@ -338,7 +352,7 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
     """The changes of a small dict are buffered and then written in one step, so a row that changes often is written
     once.
     """
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         gathered = 0
         moved = 0
         while not moved:
@@ -354,7 +368,7 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
     """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
     gather in memory."""
     size = 256 * 1024
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         for number in range(160 // at_once):
             before = node.store.applied.index
             puts = [put(f"k{(number * at_once + each) % 60}", "x" * size) for each in range(at_once)]
@@ -369,7 +383,7 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
 @pytest.mark.parametrize("log_retain", [0, 1000])
 def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
     """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""
-    with rig(tmp_path, log_retain=log_retain) as node:
+    with open_rig(tmp_path, log_retain=log_retain) as node:
         sizes: list[int] = []
         for number in range(0, 50_000, 10):
             node.append(*[put(f"k{each % 10}", each) for each in range(number, number + 10)])
@@ -388,7 +402,7 @@ def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypa
     """The log keeps as many bytes of entries as it may, and deletes only what exceeds them, so a follower that lags a
     little finds the rest."""
     monkeypatch.setattr(log, "LOG_RETAIN_BYTES", 100_000)
-    with rig(tmp_path, log_retain=10_000) as node:
+    with open_rig(tmp_path, log_retain=10_000) as node:
         for number in range(2 * GATHER_ENTRIES):
             node.put_many(f"k{number % 10}", 1, "x" * 1000)
             if number > 100:
@@ -404,7 +418,7 @@ def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypa
 def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
     """The log keeps all entries that the state table does not cover yet, and those that a follower needs after a
     snapshot."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.put("k", -1)
         node.store.wanted_after = {"one": 5, "another": 3}
         for _ in range(GATHER_ENTRIES):
@@ -422,7 +436,7 @@ def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
 
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
     """One commit deletes a limited number of log entries, however many there are to delete."""
-    with rig(tmp_path, log_retain=10**6) as node:
+    with open_rig(tmp_path, log_retain=10**6) as node:
         node.put_many("k", COMPACT_STEP + 1000)
         while node.store.applied.index <= COMPACT_STEP + 500:
             node.put_many("k", 20)
@@ -436,7 +450,7 @@ def test_compaction_goes_in_steps(tmp_path: Path) -> None:
 def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the most recent entries are in memory. Older ones are read from SQLite, and are the same."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 100_000)
-    with rig(tmp_path, log_retain=10**6) as node:
+    with open_rig(tmp_path, log_retain=10**6) as node:
         entries = [entry for _ in range(50) for entry in node.put_many("k", 20, "x" * 1000)]
         held = sum(len(entry.command) + log.OVERHEAD for entry in node.log._memory)
         unflushed = node.log.last_index - node.store.applied.index
@@ -455,7 +469,7 @@ def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, mon
 def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node's thread reads at most a few hundred old entries at once, however small they are."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
-    with rig(tmp_path, log_retain=10**6) as node:
+    with open_rig(tmp_path, log_retain=10**6) as node:
         entries = node.put_many("k", 1000)
         node.put_many("k", 1)  # the others leave memory
         assert node.log.entries_from(1, 1 << 20) == entries[:256]
@@ -464,7 +478,7 @@ def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytes
 def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An entry that is not yet on disk stays in memory, however large it is."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         entries = [entry for number in range(20) for entry in node.append(put(f"k{number}", "x" * 1000))]
         node.log.release_memory(node.log.last_index)
         assert node.log.entries_from(1, 1 << 62) == entries
@@ -474,7 +488,7 @@ def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkey
 
 def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
     """The log refuses an entry that would leave a gap, and the term never decreases (figure 2, persistent state)."""
-    with rig(tmp_path) as node:
+    with open_rig(tmp_path) as node:
         node.store.member.set_vote(2, None)
         with pytest.raises(AssertionError, match="never goes back"):
             node.store.member.set_vote(1, None)
@@ -519,7 +533,7 @@ def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
         assert state_of(other) == expected
         assert (other.log.start.index, other.log.last_index, len(other.log)) == (taken.index, taken.index, 0)
         assert other.log.term_at(taken.index) == taken.term
-    with after_a_crash(other) as restarted:
+    with crash_and_reopen(other) as restarted:
         assert state_of(restarted) == expected
         assert (restarted.store.member.term, restarted.store.member.voted_for) == (5, "somebody"), (
             "the vote is the node's own"
@@ -531,7 +545,7 @@ def test_a_node_opens_after_a_crash_at_the_end_of_an_install(tmp_path: Path) -> 
     """A node crashes after a snapshot has replaced a longer log, but before its high-water mark is updated. It restarts
     with the snapshot's state, instead of reporting lost entries.
     """
-    with rig(tmp_path / "source") as source:
+    with open_rig(tmp_path / "source") as source:
         source.put("k", 1)
         taken = source.snapshot(tmp_path / "snapshot")
     node = Rig(tmp_path / "n", wrap=Failing)
@@ -541,7 +555,7 @@ def test_a_node_opens_after_a_crash_at_the_end_of_an_install(tmp_path: Path) -> 
     node.wrapped.fails = "DETACH"
     with pytest.raises(StorageError):
         node.install(taken)
-    with after_a_crash(node) as restarted:
+    with crash_and_reopen(node) as restarted:
         assert (restarted.content(), restarted.log.last_index) == ({"k": 1}, taken.index)
 
 
@@ -566,7 +580,7 @@ print((most() - before) // 1024)
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
     """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for
     another."""
-    with rig(tmp_path / "n") as taken:
+    with open_rig(tmp_path / "n") as taken:
         for number in range(48):
             taken.put(f"k{number}", "x" * 1024 * 1024)
         taken.snapshot(tmp_path / "snapshot")
@@ -594,7 +608,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
         taken = taking.result()
     node.close()
     for each in taken:
-        with rig(tmp_path / f"to{each.index}") as other:
+        with open_rig(tmp_path / f"to{each.index}") as other:
             other.store.member.set_vote(1, None)  # the leader's term comes with the snapshot
             other.install(each)
             assert state_of(other) == states[each.index]
@@ -604,7 +618,7 @@ def test_a_write_waits_for_a_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """If another program briefly holds SQLite's write lock, the node's commit waits for the lock instead of failing."""
     monkeypatch.setattr("replidict.storage.database.BUSY_TIMEOUT", 60.0)
     with (
-        rig(tmp_path) as node,
+        open_rig(tmp_path) as node,
         closing(sqlite3.connect(node.file, isolation_level=None, check_same_thread=False)) as db,
     ):
         db.execute("BEGIN IMMEDIATE")

@@ -24,7 +24,18 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Vote
 from replidict.storage.write_ahead_log import check_wal
-from tests.support.storage import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
+from tests.support.storage import (
+    FRAME,
+    WAL,
+    Rig,
+    copy_node_files,
+    current_wal_bytes,
+    directory_in_memory,
+    flip_bit,
+    open_rig,
+    put,
+    whole_or_error,
+)
 from tests.support.syncs import around_syncs
 
 FLIPS = 100
@@ -34,7 +45,7 @@ MADE_BYTES = 5 * 1024 * 1024
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    with in_memory() as path:
+    with directory_in_memory() as path:
         yield path
 
 
@@ -44,11 +55,11 @@ def growing(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, tuple[
     over."""
     path = tmp_path_factory.mktemp("growing")
     images = []
-    with rig(path / "n") as node:
+    with open_rig(path / "n") as node:
         node.put("first", 0)
         for number in range(6):
             node.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
-            images.append((image(path / "n", path / f"image{number}"), node.everything()))
+            images.append((copy_node_files(path / "n", path / f"image{number}"), node.everything()))
     return images
 
 
@@ -74,18 +85,18 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
     rng = random.Random(7)
     seen = set()
     for (node, everything), (following, with_next) in pairwise(growing):
-        before = written((node / WAL).read_bytes())
-        after = written((following / WAL).read_bytes())
+        before = current_wal_bytes((node / WAL).read_bytes())
+        after = current_wal_bytes((following / WAL).read_bytes())
         assert after.startswith(before) and (node / FILE_NAME).read_bytes() == (following / FILE_NAME).read_bytes()
         ends = list(torn_ends(before, after, rng))
         for torn in ends:
             (tmp_path / WAL).write_bytes(torn)
             assert check_wal(tmp_path / FILE_NAME) is None, "a torn end is no damage"
         for torn in [ends[0], *rng.sample(ends, min(len(ends), 12))]:
-            copy = image(node, tmp_path / "n")
+            copy = copy_node_files(node, tmp_path / "n")
             (copy / WAL).write_bytes(torn + rng.choice([b"", bytes(MADE_BYTES - len(torn))]))
             assert check_wal(copy / FILE_NAME) is None
-            with rig(copy) as opened:
+            with open_rig(copy) as opened:
                 found = opened.everything()
             assert found in (everything, with_next)
             seen.add(found == everything)
@@ -104,14 +115,14 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
 
     path = tmp_path / "n"
     for size in (100_000, 20_000):
-        with rig(path) as node:
+        with open_rig(path) as node:
             node.put("k", size)
-            path = image(path, tmp_path / str(size))
+            path = copy_node_files(path, tmp_path / str(size))
             acknowledged = node.everything()
             before = node.wal()
             node.put("lost", b"x" * size)
             (path / WAL).write_bytes(lose_first_frame(before, node.wal()))
-    assert verdict(path, acknowledged) == "whole"
+    assert whole_or_error(path, acknowledged) == "whole"
 
 
 def test_damage_before_the_last_transaction_is_seen(
@@ -119,36 +130,36 @@ def test_damage_before_the_last_transaction_is_seen(
 ) -> None:
     """A flipped bit in the page or the checksum of a frame is detected if two transactions follow (rule 2). A flipped
     bit in the header always is (rule 3)."""
-    wal = written((growing[-1][0] / WAL).read_bytes())
+    wal = current_wal_bytes((growing[-1][0] / WAL).read_bytes())
     rng = random.Random(9)
     ends = [number for number, at in enumerate(range(32, len(wal), FRAME)) if any(wal[at + 4 : at + 8])]  # of commits
     file = tmp_path / FILE_NAME
     for _ in range(FLIPS):
         frame = rng.randrange(ends[-2])
         (tmp_path / WAL).write_bytes(wal)
-        flip(tmp_path / WAL, 32 + frame * FRAME + rng.choice([*range(4), *range(16, 24), *range(24, FRAME)]), 3)
+        flip_bit(tmp_path / WAL, 32 + frame * FRAME + rng.choice([*range(4), *range(16, 24), *range(24, FRAME)]), 3)
         reason = f"{WAL} is damaged in frame {frame + 1}, and transactions that were committed after it can't be read"
         assert check_wal(file) == reason or frame > ends[-3]
     (tmp_path / WAL).write_bytes(wal)
     assert check_wal(file) is None
     for offset in range(32):
         (tmp_path / WAL).write_bytes(wal)
-        flip(tmp_path / WAL, offset, 0)
+        flip_bit(tmp_path / WAL, offset, 0)
         assert check_wal(file) == f"the header of {WAL} is damaged"
 
 
 def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
     """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
         node.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         for number in range(5):
             node.put("k", number)
-            copy = image(tmp_path / "n", tmp_path / "copy")
-            left_over = (copy / WAL).read_bytes()[len(written((copy / WAL).read_bytes())) :]
+            copy = copy_node_files(tmp_path / "n", tmp_path / "copy")
+            left_over = (copy / WAL).read_bytes()[len(current_wal_bytes((copy / WAL).read_bytes())) :]
             assert any(left_over)
             assert check_wal(copy / FILE_NAME) is None
-            assert verdict(copy, node.everything()) == "whole"
+            assert whole_or_error(copy, node.everything()) == "whole"
 
 
 def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
@@ -175,7 +186,7 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
         if (tmp_path / WAL).exists() and os.path.samestat(os.fstat(descriptor), (tmp_path / WAL).stat()):
             synced.append((tmp_path / WAL).read_bytes())
 
-    with around_syncs(noting), rig(tmp_path) as node:
+    with around_syncs(noting), open_rig(tmp_path) as node:
         for write in (partial(node.put, "k", 1), partial(node.put, "k", 2), node.store.flush):
             synced.clear()
             write()
@@ -185,10 +196,10 @@ def test_on_macos_the_node_syncs_each_commit_itself(tmp_path, monkeypatch):
 def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
     """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
     before anything is written to it."""
-    with rig(tmp_path / "n") as node:
-        made = image(tmp_path / "n", tmp_path / "made")
+    with open_rig(tmp_path / "n") as node:
+        made = copy_node_files(tmp_path / "n", tmp_path / "made")
         assert not any((made / WAL).read_bytes())
-        assert verdict(made, node.everything()) == "whole"
+        assert whole_or_error(made, node.everything()) == "whole"
         for number in range(1500):
             node.put(f"k{number}", number)
         assert (tmp_path / "n" / WAL).stat().st_size == MADE_BYTES
@@ -201,19 +212,19 @@ def test_zeros_are_written_only_shortly_ahead_of_the_frames(tmp_path, monkeypatc
     filled = []
 
     def write_at(descriptor, data, offset):
-        assert offset >= len(written(node.wal()))
+        assert offset >= len(current_wal_bytes(node.wal()))
         filled.extend(range(offset, offset + len(data), 4096))
         return os.pwrite(descriptor, data, offset)
 
     monkeypatch.setattr(write_ahead_log, "write_at", write_at)
-    with rig(tmp_path / "n") as node:
+    with open_rig(tmp_path / "n") as node:
         node.put("k", 0)
         assert 0 < len(filled) * 4096 <= MADE_BYTES // 16
         for number in range(200):
             node.put("k", number)
         assert filled == [*range(filled[0], filled[-1] + 1, 4096)]
-        assert filled[-1] > len(written(node.wal())) > MADE_BYTES // 8
-        assert verdict(image(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
+        assert filled[-1] > len(current_wal_bytes(node.wal())) > MADE_BYTES // 8
+        assert whole_or_error(copy_node_files(tmp_path / "n", tmp_path / "copy"), node.everything()) == "whole"
 
 
 # -- the high-water mark --------------------------------------------------------------------------------------------
@@ -270,7 +281,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     """At any time, whatever has been truncated, voted or installed, a node's database passes the check against its own
     mark, even if a power cut leaves an older mark (rule 1)."""
     rng = random.Random(11)
-    with rig(tmp_path / "source") as source:
+    with open_rig(tmp_path / "source") as source:
         source.put_many("s", 600)
         made = snapshot.create(source.store.file.uri, tmp_path / "snapshot")
     node = Rig(tmp_path / "n", log_retain=10**6)
@@ -294,7 +305,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
                 node.log.append([Entry(node.log.last_index + 1, term, NO_OP)])
         if rng.random() < 0.5:
             node.store.commit()
-        copy = image(tmp_path / "n", tmp_path / "copy")
+        copy = copy_node_files(tmp_path / "n", tmp_path / "copy")
         marks.append((copy / "mark").read_bytes())
         (copy / "mark").write_bytes(rng.choice(marks[-5:]))
         Rig(copy, log_retain=10**6).close()  # raises if the database is behind its mark

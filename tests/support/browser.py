@@ -14,7 +14,7 @@ DRIVER = shutil.which("chromedriver")
 
 
 @contextmanager
-def chromium_runs() -> Iterator[webdriver.Chrome]:
+def headless_chromium() -> Iterator[webdriver.Chrome]:
     """Run the installed Chromium without a window. Selenium must not search the network for another one."""
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)

@@ -19,7 +19,7 @@ from replidict.fsm import commands as cmd
 from replidict.messages.peer_messages import Entry
 from replidict.storage import offline
 from tests.support.clusters import Dict
-from tests.support.storage import FRAME, WAL, flip, rig, written
+from tests.support.storage import FRAME, WAL, current_wal_bytes, flip_bit, open_rig
 
 
 def run(node: Dict | str, *arguments: str | Path, given: bytes | IO[bytes] | None = None, **settings: str) -> Result:
@@ -29,7 +29,7 @@ def run(node: Dict | str, *arguments: str | Path, given: bytes | IO[bytes] | Non
     return CliRunner(env={"REPLIDICT_NODE": address} | settings).invoke(main, words, input=given)
 
 
-def out(node: Dict | str, *arguments: str | Path, **how: Any) -> str:
+def stdout_of(node: Dict | str, *arguments: str | Path, **how: Any) -> str:
     """The standard output of a command that must succeed."""
     done = run(node, *arguments, **how)
     assert done.exit_code == 0, done.output
@@ -40,7 +40,7 @@ def inspect(path: Path, *options: str) -> Result:
     return CliRunner().invoke(main, ["inspect", str(path), *options])
 
 
-def on_disk(path: Path) -> dict[str, tuple[bytes, int, int]]:
+def directory_state(path: Path) -> dict[str, tuple[bytes, int, int]]:
     """Return the content, modification time and mode of everything in a directory."""
     found = {}
     for each in path.rglob("*"):
@@ -49,15 +49,15 @@ def on_disk(path: Path) -> dict[str, tuple[bytes, int, int]]:
     return found
 
 
-def with_members(disk: Path, *configurations: cmd.Configuration) -> None:
+def append_configurations(disk: Path, *configurations: cmd.Configuration) -> None:
     """Append these configurations to the log of this disk. They are not known to be committed."""
-    with rig(disk, founders=[offline.inspect(disk).identity.address]) as one:
+    with open_rig(disk, founders=[offline.inspect(disk).identity.address]) as one:
         for configuration in configurations:
             one.log.append([Entry(one.log.last_index + 1, one.log.last_term, cmd.encode(configuration))])
         one.store.commit()
 
 
-def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **arguments: Any) -> Path:
+def directory_with_torn_wal(path: Path, durability: Literal["fsync", "process"], **arguments: Any) -> Path:
     """Return the directory of a killed node whose write-ahead log has a damaged frame in the middle.
 
     A power failure can cause this if commits are not synced: later frames reach the disk, and an earlier one
@@ -66,8 +66,8 @@ def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **ar
         for number in range(40):
             d[f"key {number}"] = number
         torn = Path(shutil.copytree(path, path.with_name("torn")))
-    frames = len(written((torn / WAL).read_bytes())) // FRAME
-    flip(torn / WAL, 32 + FRAME * (frames // 2) + 100, 3)
+    frames = len(current_wal_bytes((torn / WAL).read_bytes())) // FRAME
+    flip_bit(torn / WAL, 32 + FRAME * (frames // 2) + 100, 3)
     return torn
 
 

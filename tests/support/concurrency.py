@@ -22,7 +22,7 @@ def in_threads(*targets: Callable[[], object]) -> None:
             running.result()
 
 
-def meanwhile(write: Callable[..., Any], *arguments: object) -> Any:
+def write_concurrently(write: Callable[..., Any], *arguments: object) -> Any:
     """In the body of a transaction, make a write that counts as somebody else's. Await it if `write` is async."""
     if inspect.iscoroutinefunction(write):
         return asyncio.create_task(write(*arguments), context=Context())
@@ -38,7 +38,7 @@ def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
     return None
 
 
-def run(script: str, *arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
+def run_script(script: str, *arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run a script, which must end within a minute."""
     return subprocess.run(
         [sys.executable, *options.pop("flags", []), "-c", script, *arguments],

@@ -1,7 +1,8 @@
 """Every public call that a program may repeat for ever, for the tests that look for leaks.
 
 Each function of `USES` takes a dict and a number, from which it derives all its names, values and durations. It leaves
-the dict as it was. It is a coroutine so that it serves both a `ReplicatedDict` and an `AsyncDict`: see `blocking`.
+the dict as it was. It is a coroutine so that it serves both a `ReplicatedDict` and an `AsyncDict`: see
+`run_without_loop`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ async def do(result):
     return await result if isawaitable(result) else result
 
 
-def blocking(coroutine) -> None:
+def run_without_loop(coroutine) -> None:
     """Run a use with a `ReplicatedDict`, which needs no event loop."""
     with suppress(StopIteration):
         coroutine.send(None)

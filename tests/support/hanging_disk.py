@@ -17,7 +17,7 @@ def hurry_watchdog(set_attribute=setattr):
 
 
 @contextmanager
-def hanging(d):
+def hanging_commit(d):
     """During this block, the next commit of this dict's node does not return."""
     mark = copy_of(d).store.file.mark
     lock = threading.Lock()

@@ -18,7 +18,7 @@ def _ctrl_c() -> None:
     raise KeyboardInterrupt
 
 
-def interrupted(point: int, work: Callable[[], None], handler: Callable[[], object] = _ctrl_c) -> bool:
+def interrupt_at_line(point: int, work: Callable[[], None], handler: Callable[[], object] = _ctrl_c) -> bool:
     """Run `work`, and call `handler` before the line of the package that follows the first `point` ones. Returns
     whether it got that far."""
     lines = 0

@@ -100,7 +100,7 @@ def chunks(data: bytes, cut: random.Random | None) -> Iterator[bytes]:
         data = data[size:]
 
 
-def link(one: End, two: End, cut: random.Random | None = None) -> None:
+def exchange_bytes(one: End, two: End, cut: random.Random | None = None) -> None:
     """Carry bytes until neither end has any to send."""
     busy = True
     while busy:
@@ -111,9 +111,9 @@ def link(one: End, two: End, cut: random.Random | None = None) -> None:
                 receiver.receive(chunk)
 
 
-def refused(caller: End, called: End, code: str) -> str:
+def assert_refused(caller: End, called: End, code: str) -> str:
     """Check that neither side opens and both know why. Returns the error text."""
-    link(caller, called)
+    exchange_bytes(caller, called)
     assert (caller.opened, called.opened) == (0, 0)
     assert (caller.code, called.code) == (code, code)
     assert caller.error is not None and called.error is not None

@@ -89,7 +89,7 @@ def curl(*arguments: str) -> str:
     return done.stdout + done.stderr
 
 
-def code(*arguments: str) -> int:
+def http_status(*arguments: str) -> int:
     """Return the status of the HTTP response that curl gets, or 0 if there is none."""
     return int(curl("-o", os.devnull, "-w", "%{http_code}", *arguments)[:3])  # curl may print an error after it
 
@@ -103,7 +103,7 @@ def status(url: str) -> dict[str, object]:
 
 
 @contextmanager
-def all_closed(nodes: list[Serve]) -> Iterator[None]:
+def killed_at_exit(nodes: list[Serve]) -> Iterator[None]:
     """Kill these nodes at the end."""
     try:
         yield
@@ -112,15 +112,15 @@ def all_closed(nodes: list[Serve]) -> Iterator[None]:
             node.close()
 
 
-def ports(count: int) -> list[str]:
+def free_ports(count: int) -> list[str]:
     return [address.rpartition(":")[2] for address in free_addresses(count)]
 
 
 @contextmanager
-def three(root: Path, flags: str = "") -> Iterator[tuple[list[Serve], list[str]]]:
-    """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
-    and their URLs."""
-    free = ports(6)  # in one call, so that they all differ
+def three_served_nodes(root: Path, flags: str = "") -> Iterator[tuple[list[Serve], list[str]]]:
+    """Start three nodes, one that creates the cluster and two that join, and wait until all are voters. Yields the
+    nodes and their URLs."""
+    free = free_ports(6)  # in one call, so that they all differ
     raft = free[:3]
     http = free[3:]
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
@@ -128,12 +128,12 @@ def three(root: Path, flags: str = "") -> Iterator[tuple[list[Serve], list[str]]
         Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]} {flags}".split())
         for n in range(3)
     ]
-    with all_closed(nodes):
+    with killed_at_exit(nodes):
         for node in nodes:
             node.start()
         urls = [f"http://localhost:{port}" for port in http]
         for url in urls:
-            is_ready(url)
+            wait_until_ready(url)
         wait_until(lambda: all(m["voter"] for m in members(urls[0])), "all have a vote", 60)
         yield nodes, urls
 
@@ -142,9 +142,9 @@ def members(url: str) -> list[dict[str, object]]:
     return list(json.loads(curl(f"{url}/members"))["members"])
 
 
-def is_ready(url: str) -> None:
+def wait_until_ready(url: str) -> None:
     """Wait until this node is ready."""
-    wait_until(lambda: code(f"{url}/readyz") == 200, f"{url} is ready", 60)
+    wait_until(lambda: http_status(f"{url}/readyz") == 200, f"{url} is ready", 60)
 
 
 def leader_of(urls: list[str]) -> int:

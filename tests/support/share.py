@@ -23,7 +23,7 @@ WITHIN = 30.0
 """How long to wait for something that takes a moment on an idle machine, in seconds."""
 
 
-def opened(path: Path, **how: Any) -> Dict:
+def open_shared(path: Path, **how: Any) -> Dict:
     """Open a dict that this process shares with others."""
     return ReplicatedDict[Any, Any](path, **{"share": True, "options": QUICK, **how})
 
@@ -64,7 +64,7 @@ _dicts: list[Dict] = []  # in a worker: its dict
 
 
 def _open(path: Path, how: dict[str, Any]) -> None:
-    _dicts.append(opened(path, **how))
+    _dicts.append(open_shared(path, **how))
 
 
 def _call(work: Callable[..., object], *arguments: object) -> object:
@@ -80,7 +80,7 @@ kept: list[Any] = []
 """In a worker: the leases, locks and watches that it keeps between calls."""
 
 
-def count(d: Dict, key: str, times: int) -> list[int]:
+def increment_and_check(d: Dict, key: str, times: int) -> list[int]:
     """Increment a key `times` times. After each, check that this process already reads the new value, or a higher
     one."""
     sums = []
@@ -91,7 +91,7 @@ def count(d: Dict, key: str, times: int) -> list[int]:
     return sums
 
 
-def running(path: Path) -> int:
+def node_pid(path: Path) -> int:
     """Return the id of the process that runs the node of a directory, or 0 if there is none."""
     try:
         with unix.call(path) as sock:
@@ -105,7 +105,7 @@ def kill_node(path: Path) -> int:
     killed: list[int] = []
 
     def kill() -> bool:
-        pid = running(path)
+        pid = node_pid(path)
         assert pid != os.getpid()
         if pid:
             with suppress(ProcessLookupError):  # it was killed before, but still answered
@@ -122,7 +122,7 @@ def node_processes(path: Path) -> list[int]:
     return [pid for pid, words in command_lines().items() if str(path) in words and "-PS" in words]
 
 
-def is_free(path: Path) -> bool:
+def left_nothing_behind(path: Path) -> bool:
     """Whether a shared dict has left no process, lock or socket behind."""
     try:
         Directory(path).close()
@@ -137,8 +137,8 @@ def is_alive(pid: int) -> bool:
 
 
 @contextmanager
-def served(path: Path, **how: Any) -> Iterator[Dict]:
+def open_attachable(path: Path, **how: Any) -> Iterator[Dict]:
     """Open a dict whose node is in this process, where the test can inspect it. Other processes can attach to it."""
-    with opened(path, share=False, **how) as d:
+    with open_shared(path, share=False, **how) as d:
         let_attach(d)
         yield d

@@ -19,7 +19,7 @@ from replidict.fsm.values.codec import DEFAULT_CODEC, decode, encode, encode_key
 NONCE = b"n" * 16
 
 
-def opened(sessions: int = 1) -> StateMachine:
+def new_state_machine(sessions: int = 1) -> StateMachine:
     """Return a state machine with this many sessions. Their ids are 1, 2, ..."""
     machine = StateMachine(DEFAULT_CODEC)
     for index in range(1, sessions + 1):
@@ -35,14 +35,14 @@ def apply_next(machine: StateMachine, command: bytes) -> Outcome:
     return machine.apply(machine.applied_index + 1, command)
 
 
-def results(machine: StateMachine, command: bytes) -> list[cmd.Result] | Refusal:
+def apply_batch(machine: StateMachine, command: bytes) -> list[cmd.Result] | Refusal:
     """Apply a batch, and return its results."""
     outcome = apply_next(machine, command)
     assert isinstance(outcome, BatchApplied)
     return outcome.results
 
 
-def do(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
+def apply_operation(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
     """Apply one operation, and return its result."""
     return perform(machine, operation)[0]
 
@@ -50,14 +50,14 @@ def do(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
 def perform(machine: StateMachine, *operations: cmd.Operation) -> list[cmd.Result]:
     """Apply the next batch of the first session, and return its results."""
     last = machine.sessions[1].sequence
-    found = results(machine, batch(last + 1, *operations, acknowledged=last))
+    found = apply_batch(machine, batch(last + 1, *operations, acknowledged=last))
     assert isinstance(found, list)
     return found
 
 
-def holding(*operations: cmd.Operation) -> StateMachine:
+def machine_after(*operations: cmd.Operation) -> StateMachine:
     """Return a state machine that has applied these operations as its first batch."""
-    machine = opened()
+    machine = new_state_machine()
     perform(machine, *operations)
     return machine
 
@@ -165,7 +165,7 @@ class Log:
     """A state machine that applies one operation at a time, and can be stored and loaded like that of a node."""
 
     def __init__(self) -> None:
-        self.machine = opened()
+        self.machine = new_state_machine()
 
     def _take_changes(self) -> Changes:
         changes = self.machine.take_changes()
@@ -178,7 +178,7 @@ class Log:
 
     def perform(self, operation: cmd.Operation) -> cmd.Result:
         last = self.machine.sessions[1].sequence
-        found = results(self.machine, cmd.encode(cmd.TimedBatch(1, last + 1, last, [operation])))
+        found = apply_batch(self.machine, cmd.encode(cmd.TimedBatch(1, last + 1, last, [operation])))
         self._take_changes()
         assert isinstance(found, list)
         return found[0]
@@ -196,5 +196,5 @@ class Log:
         return {key: decode(item.value) for key, item in self.machine.items.items()}
 
 
-def inc(key: Any, by: Any = 1, default: Any = 0) -> cmd.Increment:
+def increment(key: Any, by: Any = 1, default: Any = 0) -> cmd.Increment:
     return cmd.Increment(encode_key(key), encode(by), encode(default))

@@ -153,31 +153,31 @@ class Rig:
         return items, dict(self.machine.sessions), vote, self.store.member.members, end, entries
 
 
-def rig(path: Path, **arguments: Any) -> closing[Rig]:
+def open_rig(path: Path, **arguments: Any) -> closing[Rig]:
     return closing(Rig(path, **arguments))
 
 
-def after_a_crash(one: Rig) -> closing[Rig]:
+def crash_and_reopen(one: Rig) -> closing[Rig]:
     """Let a rig crash, and open its directory again."""
     one.crash()
-    return rig(one.directory.path)
+    return open_rig(one.directory.path)
 
 
 def put(key: Any, value: Any) -> cmd.Put:
     return cmd.Put(encode_key(key), encode(value))
 
 
-def raised(one: Rig, level: int = 2) -> Rig:
+def raise_feature_level(one: Rig, level: int = 2) -> Rig:
     """Raise the feature level. From level 2 on, large values are stored separately."""
     one.perform_alone(cmd.RaiseLevel(level))
     return one
 
 
-def image(source: Path, target: Path, *, mark: bool = True) -> Path:
-    """Copy what is on disk at this moment into another directory: the database, its write-ahead log and the mark."""
+def copy_node_files(source: Path, target: Path, *, with_high_water_mark: bool = True) -> Path:
+    """Copy the database, its write-ahead log and its high-water mark, as they are now, into `target`. Returns that."""
     shutil.rmtree(target, ignore_errors=True)
     target.mkdir(parents=True)
-    for name in (FILE_NAME, f"{FILE_NAME}-wal", *(["mark"] if mark else [])):
+    for name in (FILE_NAME, f"{FILE_NAME}-wal", *(["mark"] if with_high_water_mark else [])):
         if (source / name).exists():
             shutil.copy(source / name, target / name)
     return target
@@ -201,7 +201,7 @@ class Failing:
         return getattr(self._connection, name)
 
 
-def verdict(path: Path, expected: tuple[Any, ...]) -> str:
+def whole_or_error(path: Path, expected: tuple[Any, ...]) -> str:
     """Open a node. Returns "whole" if everything is there. Otherwise returns the error, which must name the file and
     say what to do."""
     try:
@@ -243,7 +243,7 @@ def what_inspect_says(path: Path) -> str:
         return str(error)
 
 
-def written(wal: bytes) -> bytes:
+def current_wal_bytes(wal: bytes) -> bytes:
     """Return the header of a write-ahead log and the frames that belong to it, without what follows them."""
     end = 32
     while wal[16:24] != bytes(8) and wal[end + 8 : end + 16] == wal[16:24]:
@@ -251,7 +251,7 @@ def written(wal: bytes) -> bytes:
     return wal[:end]
 
 
-def flip(file: Path, offset: int, bit: int) -> None:
+def flip_bit(file: Path, offset: int, bit: int) -> None:
     with file.open("r+b") as opened:
         opened.seek(offset)
         (byte,) = opened.read(1)
@@ -260,7 +260,7 @@ def flip(file: Path, offset: int, bit: int) -> None:
 
 
 @contextmanager
-def in_memory() -> Iterator[Path]:
+def directory_in_memory() -> Iterator[Path]:
     """Create a directory in memory, if possible, for tests that write hundreds of files."""
     with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as made:
         yield Path(made)
@@ -279,7 +279,7 @@ def small_disk(path: Path, size: str) -> Iterator[None]:
         subprocess.run(["umount", str(path)], check=True)
 
 
-def odd(one: Rig) -> list[Any]:
+def inconsistent_rows(one: Rig) -> list[Any]:
     """Return rows of the two tables that should not exist or are missing, and differences between the file and
     memory."""
     if not one.store.file.format.has_large:

@@ -20,7 +20,7 @@ READABLE = [key_of("app/jobs/", 1), "app/key", "app/number", "flags/beta"]
 
 
 @contextmanager
-def filled(d: Dict) -> Iterator[str]:
+def fill_and_create_token(d: Dict) -> Iterator[str]:
     """Give the dict keys, queues and locks. Yields a token that may read `flags/` and write `app/`."""
     d.update({"app/key": "value", "app/number": 1, "flags/beta": True, "other/key": HIDDEN, "other/number": 1})
     d.update({f"b/{HIDDEN}": HIDDEN, (HIDDEN, 1): HIDDEN})
@@ -39,12 +39,12 @@ def filled(d: Dict) -> Iterator[str]:
 
 @contextmanager
 def node_and_token(path: Path) -> Iterator[tuple[Dict, str]]:
-    """Yield a `filled` node that has a secret, and the token."""
-    with cluster(path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,), filled(node) as token:
+    """Yield a node that has a secret, and the token from `fill_and_create_token`."""
+    with cluster(path, 1, secret=SECRET, options=QUICK, timeout=60) as (node,), fill_and_create_token(node) as token:
         yield node, token
 
 
-def of_others(d: Dict) -> object:
+def protected_state(d: Dict) -> object:
     """Return all that the token must not change."""
     d.barrier()
     keys = {key: d.versioned(key) for key in d if not str(key).startswith("app/")}

@@ -66,7 +66,7 @@ values = st.recursive(
 )
 
 
-def same(a: Any, b: Any) -> bool:
+def exactly_equal(a: Any, b: Any) -> bool:
     """Whether both are equal at every level, including types, the sign of zero, NaN payloads and zone names."""
     if type(a) is not type(b):
         return False
@@ -75,11 +75,11 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, Decimal):
         return str(a) == str(b)
     if isinstance(a, dict):
-        return len(a) == len(b) and all(map(same, list(a.items()), list(b.items())))
+        return len(a) == len(b) and all(map(exactly_equal, list(a.items()), list(b.items())))
     if isinstance(a, (set, frozenset)):
-        return len(a) == len(b) and all(any(same(x, y) for y in b) for x in a)
+        return len(a) == len(b) and all(any(exactly_equal(x, y) for y in b) for x in a)
     if isinstance(a, (list, tuple)):
-        return len(a) == len(b) and all(map(same, a, b))
+        return len(a) == len(b) and all(map(exactly_equal, a, b))
     if isinstance(a, (dt.datetime, dt.time)):
         return repr(a) == repr(b)  # includes the fold, and the name or key of the zone
     if isinstance(a, UUID):

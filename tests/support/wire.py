@@ -53,7 +53,7 @@ class Certificates:
         return path
 
 
-def given(mode: Mode, certificates: Certificates) -> dict[str, Any]:
+def security_arguments(mode: Mode, certificates: Certificates) -> dict[str, Any]:
     """Return the arguments for `ReplicatedDict` in this mode."""
     if mode == "tls":
         return {"tls": certificates.good}

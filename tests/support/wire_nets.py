@@ -192,7 +192,7 @@ def live(host: Host, address: str) -> sockets.SocketConnection:
     return connection
 
 
-def serves(net: Net, hosts: list[Host]) -> None:
+def assert_all_exchange_messages(net: Net, hosts: list[Host]) -> None:
     """Check that all of these nodes receive messages from each other, and that no connection is lost meanwhile."""
     everyone = {host.address for host in hosts}
     net.run(lambda: all(host.up | {host.address} >= everyone for host in hosts), seconds=1.0)
@@ -234,7 +234,7 @@ class Stranger:
             sock.close()
 
 
-def closed(sock: socket.socket) -> bool:
+def closed_by_peer(sock: socket.socket) -> bool:
     """Whether the other side has closed the connection. Discards what was sent before."""
     try:
         while sock.recv(65536):
@@ -291,7 +291,7 @@ def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:
     return hosts, raw
 
 
-def held_back(host: Host) -> Callable[[], None]:
+def block_connecting(host: Host) -> Callable[[], None]:
     """Keep a node from connecting to others. Returns a function that lets it connect again."""
     patch = pytest.MonkeyPatch()
     patch.setattr(host.wire._dialing, "call", lambda peer, now: True)

@@ -30,7 +30,7 @@ from replidict.local_copy.proposals import Write
 from replidict.testing import Cluster, fail_next, steal_lock
 from replidict.testing.cluster import free_addresses
 from tests.support.clusters import wait_until
-from tests.support.concurrency import meanwhile
+from tests.support.concurrency import write_concurrently
 from tests.support.internals import copy_of
 from tests.support.pages import python_blocks
 
@@ -253,7 +253,7 @@ def test_a_transaction_that_conflicts_runs_out_of_time(c: Cluster) -> None:
 
     def body(t: Transaction[str, int]) -> None:
         t["n"] = t.get("n", 0) + 1
-        meanwhile(c[0].set, "n", 0)
+        write_concurrently(c[0].set, "n", 0)
         c.clock.advance(300)
 
     with pytest.raises(TransactionConflict, match="all 2 attempts"):

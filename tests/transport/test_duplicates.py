@@ -9,7 +9,7 @@ from replidict.transport.framing import frame
 from replidict.transport.handshake import DuplicateRefused
 from tests.support.link import HIGH, LOW, End
 from tests.support.wire import MODES
-from tests.support.wire_nets import addresses, held_back
+from tests.support.wire_nets import addresses, block_connecting
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -20,7 +20,7 @@ def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
     """
     peers = addresses(2)
     called, caller = (net.host(address, peers, mode, process_id=address) for address in peers)
-    held_back(called)
+    block_connecting(called)
     duplicate, witness = (caller, called) if duplicate_calls else (called, caller)
     witness.process_refusal = lambda address, process: ("duplicate", "there are two")
     net.run(lambda: duplicate.duplicate_for)
@@ -50,7 +50,7 @@ def test_a_process_is_checked_again_when_its_handshake_ends(net):
     """
     peers = addresses(2)
     called, caller = (net.host(address, peers) for address in peers)
-    held_back(called)
+    block_connecting(called)
     answers = iter([None])  # the first check admits it, and later ones refuse
     called.process_refusal = lambda address, process: next(answers, ("occupied", "another one was faster"))
     net.run(lambda: len(caller.events) == 2)

@@ -28,8 +28,8 @@ from replidict.transport.handshake import Hello, Proof
 from replidict.transport.proofs import token_refusal_mac
 from replidict.transport.sockets import HANDSHAKES_PER_TICK
 from tests.support.clusters import QUICK, STEADY, node_of, open_member, wait_until
-from tests.support.command import out
-from tests.support.link import HIGH, LOW, End, link, refused
+from tests.support.command import stdout_of
+from tests.support.link import HIGH, LOW, End, assert_refused, exchange_bytes
 from tests.support.relay import Relay
 from tests.support.wire import SECRET
 from tests.support.wire_nets import a_net
@@ -82,7 +82,7 @@ def test_no_key_or_value_is_in_the_bytes(tmp_path, monkeypatch):
             with ReplicatedDict.connect(relay.address, timeout=60, **given) as d:
                 assert d.get("hidden key", linearizable=True) == "hidden value"
                 d["hidden too"] = "hidden as well"
-        assert "hidden as well" in out(relays[2].address, "get", "hidden too", REPLIDICT_SECRET=SECRET)
+        assert "hidden as well" in stdout_of(relays[2].address, "get", "hidden too", REPLIDICT_SECRET=SECRET)
     for seen in (b"".join(relay.seen for relay in between.values()), *(relay.seen for relay in relays)):
         assert len(seen) > 1000
         assert not any(text.encode() in seen for text in ("hidden", SECRET, token[-64:], origin))
@@ -160,7 +160,7 @@ def test_plain_text_can_not_be_slipped_in_before_tls(to, extra):
     called = End(LOW, WITH_SECRET)
     called.receive(caller.take() + (extra if to == "called" else b""))
     caller.receive(called.take() + (extra if to == "caller" else b""))
-    link(caller, called)
+    exchange_bytes(caller, called)
     assert (caller.opened, called.opened, caller.admitted) == (0, 0, [])
     assert (caller if to == "caller" else called).code == "protocol"
 
@@ -190,7 +190,7 @@ def test_a_message_costs_each_side_one_call_of_openssl(monkeypatch):
     """A message takes one OpenSSL write on the sender and one read on the receiver. Each such call releases the GIL."""
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
-    link(caller, called)
+    exchange_bytes(caller, called)
     calls = []
     for name in ("read", "write", "pending", "do_handshake"):
         method = getattr(ssl.SSLObject, name)
@@ -205,7 +205,7 @@ def test_half_a_record_counts_as_part_of_a_message():
     """
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
-    link(caller, called)
+    exchange_bytes(caller, called)
     sent = caller.say(AppendEntries(3, 1, 1, 1, [Entry(2, 3, bytes(5000))]))
     for part, incomplete in ((sent[:100], True), (sent[100:], False)):
         called.receive(part)
@@ -218,7 +218,7 @@ def test_nothing_is_buffered_after_the_peer_has_ended_tls():
     """
     caller = End(HIGH, WITH_SECRET, called=LOW)
     called = End(LOW, WITH_SECRET)
-    link(caller, called)
+    exchange_bytes(caller, called)
     with suppress(ssl.SSLWantReadError):
         caller.session.tls._ssl.unwrap()
     called.receive(caller.take())
@@ -252,9 +252,9 @@ def test_a_caller_proves_its_first_secret_and_an_acceptor_takes_any():
     its own calls.
     """
     both = security([NEW, OLD])
-    link(caller := End(HIGH, WITH_SECRET, called=LOW), called := End(LOW, both))
+    exchange_bytes(caller := End(HIGH, WITH_SECRET, called=LOW), called := End(LOW, both))
     assert caller.opened and called.opened
-    refused(End(HIGH, both, called=LOW), End(LOW, WITH_SECRET), "secret")
+    assert_refused(End(HIGH, both, called=LOW), End(LOW, WITH_SECRET), "secret")
 
 
 @pytest.mark.parametrize("secret", [[], [SECRET, "short"], [SECRET, None], {SECRET}, 12345678])

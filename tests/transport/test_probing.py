@@ -12,7 +12,7 @@ from pysyncobj.node import Node
 
 from replidict.transport import dialing, sockets
 from replidict.transport.dialing import ROUND_INTERVAL, ROUNDS, refuses
-from tests.support.wire_nets import Net, free_port, serves
+from tests.support.wire_nets import Net, assert_all_exchange_messages, free_port
 
 
 @pytest.mark.parametrize(("which", "may_hold_lease"), [(0, True), (1, False)])
@@ -41,7 +41,7 @@ def test_a_peer_that_lives(net: Net) -> None:
     net.run(lambda: two.up and one.up)
     net.run(lambda: not two.wire._dialing.probes, seconds=600)
     assert (two.closed, one.closed, two.refused) == ([(one.address, True)], [], [])
-    serves(net, [one, two])
+    assert_all_exchange_messages(net, [one, two])
 
 
 def test_a_silent_peer_is_not_reported_as_ended(net: Net) -> None:

@@ -8,7 +8,7 @@ from replidict.messages.peer_messages import Propose, TimeoutNow
 from replidict.options import Options
 from replidict.transport.timeouts import Timeouts
 from tests.support.wire import MODES
-from tests.support.wire_nets import Stranger, closed
+from tests.support.wire_nets import Stranger, closed_by_peer
 
 LONG_TIMEOUTS = Options(election_timeout=1.5)
 
@@ -30,8 +30,8 @@ def test_silence_and_handshakes_are_timed_by_the_options(net):
     with Stranger(two) as stranger:
         slow = stranger.call()
         net.pass_time(5.0)
-        assert two.up and not closed(slow)
-        net.run(lambda: not two.up and closed(slow), seconds=2.0)
+        assert two.up and not closed_by_peer(slow)
+        net.run(lambda: not two.up and closed_by_peer(slow), seconds=2.0)
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -17,8 +17,8 @@ from replidict.transport.framing import frame
 from replidict.transport.process_connections import TcpDialer
 from tests.support.clusters import QUICK, wait_until, wire_of
 from tests.support.internals import copy_of
-from tests.support.link import HIGH, LOW, End, link, refused
-from tests.support.wire import MODES, given
+from tests.support.link import HIGH, LOW, End, assert_refused, exchange_bytes
+from tests.support.wire import MODES, security_arguments
 from tests.support.wire_nets import MAX_FRAME, a_net, addresses
 
 TEXT = new_token()
@@ -64,7 +64,7 @@ def test_a_token_goes_with_no_other_credential():
 @pytest.mark.parametrize("mode", MODES)
 def test_a_token_is_encrypted_in_every_mode(mode, certificates):
     """In every security mode, a connection with a token uses TLS, and the node learns the token's id."""
-    link(client := holder(), called := End(LOW, certificates.security(mode), verifier=TOKEN.verifier))
+    exchange_bytes(client := holder(), called := End(LOW, certificates.security(mode), verifier=TOKEN.verifier))
     assert (client.opened, called.opened, called.session.token_id) == (1, 1, TOKEN.id)
     assert client.session.tls.up and not called.session.proven
 
@@ -77,14 +77,14 @@ def test_a_stolen_verifier_is_no_token(mode, certificates):
     stolen = Token(TOKEN.id, TOKEN.verifier[:32], TOKEN.verifier[32:])
     for forged in (stolen, replace(parse_token(new_token()), id=TOKEN.id)):
         called = End(LOW, certificates.security(mode), verifier=TOKEN.verifier)
-        refused(holder(forged), called, "token")
+        assert_refused(holder(forged), called, "token")
         assert called.session.token_id is None
 
 
 def test_the_node_must_prove_that_it_knows_the_verifier(certificates):
     """A node that accepts the token, but lacks the key for its own proof, is refused."""
     called = End(LOW, certificates.security("plain"), verifier=TOKEN.verifier[:32] + bytes(32))
-    link(client := holder(), called)
+    exchange_bytes(client := holder(), called)
     assert (client.opened, client.code, called.opened) == (0, "secret", 0)
 
 
@@ -93,7 +93,7 @@ def test_the_node_must_prove_that_it_knows_the_verifier(certificates):
 def test_a_token_authenticates_no_member(mode, certificates, address, node_id):
     """A `Hello` with a token and an address or a node id is refused."""
     called = End(LOW, certificates.security(mode), verifier=TOKEN.verifier)
-    refused(End(address, holding(), called=LOW, node_id=node_id), called, "token")
+    assert_refused(End(address, holding(), called=LOW, node_id=node_id), called, "token")
     assert called.admitted == []
 
 
@@ -245,7 +245,7 @@ def test_a_program_needs_nothing_but_its_token(tmp_path, mode, certificates):
     `AccessDenied`, both from `connect` and from a `Client`.
     """
     [address] = free_addresses(1)
-    with ReplicatedDict(tmp_path / "d", address=address, **given(mode, certificates)) as node:
+    with ReplicatedDict(tmp_path / "d", address=address, **security_arguments(mode, certificates)) as node:
         with ReplicatedDict.connect(address, token=node.create_token("program", write=["k"]), timeout=60) as d:
             d["k"] = 1
         with pytest.raises(AccessDenied, match="doesn't know this token"):

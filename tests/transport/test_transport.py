@@ -39,11 +39,11 @@ from tests.support.wire_nets import (
     RawPeer,
     Stranger,
     addresses,
-    closed,
+    assert_all_exchange_messages,
+    block_connecting,
+    closed_by_peer,
     free_port,
-    held_back,
     live,
-    serves,
     warnings,
     with_a_raw_peer,
 )
@@ -90,7 +90,7 @@ def test_largest_message(
     assert not one.send(two, Propose(1, bytes(MAX_FRAME + 1)))
     assert "too large" in caplog.text
     caplog.clear()
-    serves(net, [one, two])
+    assert_all_exchange_messages(net, [one, two])
 
 
 def test_restarted_peer_is_back_within_a_second(
@@ -110,7 +110,7 @@ def test_restarted_peer_is_back_within_a_second(
     restarted_one = net.host(one.address, [two.address])
     assert net.run(lambda: restarted_one.up and two.up) < 1.0
     assert two.events == [("+", one.address), ("-", one.address), ("+", one.address)]
-    serves(net, [restarted_one, two])
+    assert_all_exchange_messages(net, [restarted_one, two])
     net.stop(two)  # the other way round: now the node that opens the connection comes back
     net.run(lambda: not restarted_one.up)
     restarted_two = net.host(two.address, [one.address])
@@ -125,7 +125,7 @@ def test_a_silent_peer_is_disconnected(net: Net) -> None:
     assert 1.4 < took < 2.1
     net.hosts.append(two)
     net.run(lambda: len(two.events) == 6 and len(two.up) == 2)  # three events for each peer: connected, lost, connected
-    serves(net, [one, two, three])
+    assert_all_exchange_messages(net, [one, two, three])
 
 
 def test_a_blocked_node_keeps_its_peers(net: Net) -> None:
@@ -133,7 +133,7 @@ def test_a_blocked_node_keeps_its_peers(net: Net) -> None:
     hosts = net.mesh(3, "plain")
     net.now += 10  # no node runs during this time
     net.pass_time(3)
-    serves(net, hosts)
+    assert_all_exchange_messages(net, hosts)
     assert all(len(host.events) == 2 for host in hosts)  # no connection was lost
 
 
@@ -170,7 +170,7 @@ def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> N
     two.wire.addNode(Node(three.address))
     two.wire.addNode(Node(two.address))
     net.run(lambda: len(two.up) == 2)
-    serves(net, [one, two, three])
+    assert_all_exchange_messages(net, [one, two, three])
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -181,7 +181,7 @@ def test_the_first_message(net: Net, mode: Mode) -> None:
     for host in hosts:
         host.on_connected = lambda node, host=host: host.send(node.id, TimeoutNow(1))  # type: ignore[misc]
     net.run(lambda: all(host.heard for host in hosts))
-    serves(net, hosts)
+    assert_all_exchange_messages(net, hosts)
     assert all(len(host.events) == 1 and host.heard[0][1] == TimeoutNow(1) for host in hosts)
 
 
@@ -207,7 +207,7 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
     two.after_message = lambda node, message: None
     assert [message.term for message in two.messages_of(one)] == [0, 1, 2, 3]
     assert [message.term for message in one.messages_of(two)] == [0, 1, 2, 3]
-    serves(net, [one, two, three])
+    assert_all_exchange_messages(net, [one, two, three])
 
 
 def test_a_lost_connection_inside_send(net: Net) -> None:
@@ -229,14 +229,14 @@ def test_what_the_engine_raises_passes_through(net: Net) -> None:
     with pytest.raises(RuntimeError, match="disk"):
         net.pass_time(1)
     two.after_message = lambda node, message: None
-    serves(net, [one, two])
+    assert_all_exchange_messages(net, [one, two])
 
 
 # -- addresses --------------------------------------------------------------------------------------------------------
 
 
 def test_ipv6(net: Net) -> None:
-    serves(net, net.mesh(2, "plain", "[::1]"))
+    assert_all_exchange_messages(net, net.mesh(2, "plain", "[::1]"))
 
 
 class Names:
@@ -301,7 +301,7 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     moved = net.host(a, [b])
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]
     net.run(lambda: moved.up and two.up)
-    serves(net, [moved, two])
+    assert_all_exchange_messages(net, [moved, two])
 
 
 @pytest.mark.parametrize("hangs", [False, True])
@@ -334,7 +334,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
     assert [line.partition(": ")[2] for line in warnings(caplog)] == [
         "no connection to a.test:7000: its name is still being looked up"
     ] * 2
-    serves(net, hosts)
+    assert_all_exchange_messages(net, hosts)
     names.answers.set()
     net.run(lambda: len(names.asked) > 4, seconds=600)
     assert len([line for line in warnings(caplog) if "can't be resolved" in line]) == 2
@@ -378,10 +378,10 @@ def test_the_lesser_address_calls_when_it_is_not_called(net: Net) -> None:
     """If the node with the greater address does not connect, the other one does, and they keep that one connection."""
     peers = addresses(2)
     one, two = (net.host(p, peers) for p in peers)
-    release = held_back(two)
+    release = block_connecting(two)
     assert net.run(lambda: one.up and two.up) > MISSED_CALL
     release()
-    serves(net, [one, two])
+    assert_all_exchange_messages(net, [one, two])
     net.pass_time(10)
     assert len(one.events) == len(two.events) == 1
     assert len(one.wire._connections) == len(two.wire._connections) == 1
@@ -411,7 +411,7 @@ def test_simultaneous_calls_settle(net: Net) -> None:
     for seed in (*range(300), 1962):
         rng = random.Random(seed)
         one, two = (net.host(p, peers, "plain") for p in peers)
-        releases = [held_back(one), held_back(two)]
+        releases = [block_connecting(one), block_connecting(two)]
         net.now += MISSED_CALL + 0.1
         net.round()
         for release in releases:
@@ -461,7 +461,7 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
             assert old is not None
             one.wire._announced[two.address] = old
             one.events.append(("+", two.address))
-    serves(net, [one, two])
+    assert_all_exchange_messages(net, [one, two])
 
 
 def test_a_new_connection_replaces_the_old(net: Net) -> None:
@@ -472,10 +472,10 @@ def test_a_new_connection_replaces_the_old(net: Net) -> None:
         net.run(lambda: address in hosts[0].up)
         new = RawPeer(net, stranger, hosts[0], address, "secret")
         net.run(lambda: hosts[0].events[1:] == [("+", address), ("-", address), ("+", address)])
-        net.run(lambda: closed(old.sock))
+        net.run(lambda: closed_by_peer(old.sock))
         new.say(peer_messages.encode(TimeoutNow(5)))
         net.run(lambda: hosts[0].heard == [(address, TimeoutNow(5))])
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 def test_a_peer_that_never_reads(net: Net) -> None:
@@ -496,7 +496,7 @@ def test_a_peer_that_never_reads(net: Net) -> None:
         assert 8 <= sent < 100 and not hosts[0].send(address, message)
         assert hosts[0].send(hosts[1], message)
         net.run(lambda: hosts[1].heard)
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
         peer.sock.close()
         net.run(lambda: address not in hosts[0].up)
 
@@ -529,7 +529,7 @@ def test_out_of_descriptors(net: Net, caplog: pytest.LogCaptureFixture) -> None:
         stranger.call()
         net.pass_time(5)
         assert 3 <= accept.call_count <= 7 and len(warnings(caplog)) == 1
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
         listener._sockets = {fd: real}
         net.run(lambda: len(hosts[0].wire._connections) == 2, seconds=2.0)
 

@@ -22,10 +22,10 @@ from tests.support.wire_nets import (
     RawPeer,
     Stranger,
     addresses,
-    closed,
+    assert_all_exchange_messages,
+    block_connecting,
+    closed_by_peer,
     handshake_of,
-    held_back,
-    serves,
     session_for,
     warnings,
     with_a_raw_peer,
@@ -54,12 +54,12 @@ def test_a_slow_handshake(net: Net) -> None:
         sock = stranger.call()
         start = net.now
         for byte in handshake[:-1]:
-            if closed(sock):
+            if closed_by_peer(sock):
                 break
             sock.send(bytes([byte]))
             net.pass_time(0.05)
         assert 1.9 < net.now - start < 2.2
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
         assert all(len(host.events) == 2 for host in hosts)
 
 
@@ -90,7 +90,7 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
     only every `slowness` milliseconds. If the flood comes from another host, that takes less than a second.
     """
     host, returning = net.mesh(2, mode)
-    held_back(host)  # or the returning node would get in when this one connects to it
+    block_connecting(host)  # or the returning node would get in when this one connects to it
     net.stop(returning)
     net.run(lambda: not host.up)
     handshake = b"" if silent else handshake_of(net, host, returning.address, mode)
@@ -144,7 +144,7 @@ def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture
         assert 1 < len(caplog.records) <= 2 * LINES_PER_PEER
         net.pass_time(61)
         assert f"more like that about {address} within a minute" in caplog.text
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 # -- nodes that are not members ---------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.
     assert all(host.heard == [] and len(host.events) == 1 for host in mesh)
     assert all(len(warnings(caplog, host)) == 1 for host in mesh) and "no member" in caplog.text
     assert warnings(caplog, gone) == []
-    serves(net, mesh)
+    assert_all_exchange_messages(net, mesh)
     net.stop(gone)
     net.run(lambda: all(len(host.wire._connections) == 1 for host in mesh), seconds=3.0)
 
@@ -242,7 +242,7 @@ def test_a_non_member_is_soon_disconnected(net: Net) -> None:
         peer = RawPeer(net, stranger, host, "127.0.0.1:40000", "plain")
         net.run(lambda: host.wire._connections)
         start = net.now
-        while not closed(peer.sock):
+        while not closed_by_peer(peer.sock):
             peer.say(encode(Propose(1, b"x")))
             net.pass_time(0.05)
             assert net.now < start + 3

@@ -32,7 +32,7 @@ from replidict.transport.handshake import (
     SessionState,
 )
 from replidict.transport.proofs import hkdf
-from tests.support.link import HIGH, LOW, End, chunks, link, refused
+from tests.support.link import HIGH, LOW, End, assert_refused, chunks, exchange_bytes
 from tests.support.wire import MODES, SECRET, Certificates
 
 PLAIN = security_for(LOW, None, None, False)
@@ -54,7 +54,7 @@ def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End
     """Return a caller and a called end that have accepted each other."""
     caller = End(HIGH, security, called=LOW)
     called = End(LOW, security)
-    link(caller, called, cut)
+    exchange_bytes(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
     return caller, called
 
@@ -144,7 +144,7 @@ def test_an_unexpected_node_is_refused(mode: Mode, who: str, certificates: Certi
     called_options: dict[str, Any] = {"address": LOW, **called}
     security = certificates.security(mode)
     assert re.search(
-        text, refused(End(security=security, **caller_options), End(security=security, **called_options), code)
+        text, assert_refused(End(security=security, **caller_options), End(security=security, **called_options), code)
     )
 
 
@@ -155,7 +155,7 @@ def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> N
     caller.session._hello = msgspec.msgpack.encode([1, "replidict", 2, {"all": "new"}])
     if mode != "tls":
         caller.session.output[:] = [frame(caller.session._hello)]
-    text = refused(caller, End(LOW, certificates.security(mode)), "version")
+    text = assert_refused(caller, End(LOW, certificates.security(mode)), "version")
     assert "version 1" in text and "2" in text and "release" in text
 
 
@@ -165,7 +165,7 @@ def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) 
     """A node or a client in another security mode is refused, and both sides say what to do."""
     for caller in (End(HIGH, certificates.security(ours), called=LOW), client_end(certificates.security(ours))):
         called = End(LOW, certificates.security(theirs))
-        link(caller, called)
+        exchange_bytes(caller, called)
         assert caller.opened == called.opened == (ours == theirs)
         if ours != theirs:
             assert (caller.code, called.code) == ("mode", "mode")
@@ -179,7 +179,7 @@ def test_wrong_secret_is_refused_before_members_are_checked(how: dict[str, Any])
     theirs = security_for(LOW, None, SECRET + "!", False)
     for caller in (End(HIGH, theirs, called=LOW), client_end(theirs)):
         called = End(LOW, WITH_SECRET, **how)
-        assert "the same secret=" in refused(caller, called, "secret")
+        assert "the same secret=" in assert_refused(caller, called, "secret")
         assert caller.admitted == called.admitted == []
         assert SECRET.encode() not in caller.sent + called.sent
 
@@ -222,7 +222,7 @@ def between(who: str, bad: Security, good: Security) -> tuple[End, End]:
 def test_certificate_must_be_for_the_address(who: str, certificates: Certificates) -> None:
     """Each side checks that the other's certificate names the host of its address."""
     bad = certified(certificates, "elsewhere", "10.0.0.9")
-    assert "names neither 127.0.0.1" in refused(*between(who, bad, certificates.security("tls")), "name")
+    assert "names neither 127.0.0.1" in assert_refused(*between(who, bad, certificates.security("tls")), "name")
 
 
 @pytest.mark.parametrize("who", ["caller", "called"])
@@ -249,7 +249,7 @@ def test_certificate_with_undecodable_names(who: str, certificates: Certificates
     path = certificates.folder / "no text.pem"
     path.write_bytes(key.private_bytes(*form) + issued.public_bytes(serialization.Encoding.PEM))
     bad = security_for(LOW, TLS(cert=path, key=path, ca=certificates.ca), None, False)
-    assert "can't be read" in refused(*between(who, bad, certificates.security("tls")), "name")
+    assert "can't be read" in assert_refused(*between(who, bad, certificates.security("tls")), "name")
 
 
 def test_certificate_may_be_for_a_listed_name(certificates: Certificates) -> None:
@@ -271,7 +271,7 @@ def test_an_intermediate_authority(certificates: Certificates) -> None:
     )
     pair(own)  # asserts that both sides open
     caller, called = between("caller", foreign, own)
-    link(caller, called)
+    exchange_bytes(caller, called)
     assert (called.opened, called.code) == (0, "certificate")
 
 
@@ -304,7 +304,7 @@ def test_bad_certificates(who: str, what: str, certificates: Certificates) -> No
         bad.client.load_verify_locations(certificates.ca)
         reason = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
     caller, called = between(who, bad, certificates.security("tls"))
-    link(caller, called)
+    exchange_bytes(caller, called)
     assert (caller.opened, called.opened) == (0, 0)
     assert caller.error is not None and called.error is not None
     assert re.search(reason, (called if who == "caller" else caller).error.text)  # type: ignore[union-attr]
@@ -323,7 +323,7 @@ def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) ->
     """In every mode, a client that does not know the cluster id can authenticate, send a request and get the answer."""
     client = client_end(certificates.security(mode))
     called = End(LOW, certificates.security(mode))
-    link(client, called)
+    exchange_bytes(client, called)
     assert (client.opened, called.opened, called.admitted) == (1, 1, []), (client.error, called.error)
     assert called.session.is_client and client.session.is_client
     request = client_messages.SetRequest(1, 2.5, b"key", b"x" * 10_000)
@@ -342,7 +342,7 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
     for message in (*MESSAGES, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
         client = client_end(PLAIN)
         called = End(LOW, PLAIN)
-        link(client, called)
+        exchange_bytes(client, called)
         called.receive(client.say(message))
         assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
     client.receive(called.say(MESSAGES[1]))
@@ -355,15 +355,15 @@ def test_clients_need_no_name(certificates: Certificates) -> None:
     of_a_person = certified(certificates, "person", "ann.example")
     client = client_end(of_a_person)
     called = End(LOW, good)
-    link(client, called)
+    exchange_bytes(client, called)
     assert (client.opened, called.opened) == (1, 1)
-    assert "names neither 127.0.0.1" in refused(client_end(good), End(LOW, of_a_person), "name")
+    assert "names neither 127.0.0.1" in assert_refused(client_end(good), End(LOW, of_a_person), "name")
 
 
 def test_half_a_client_is_refused() -> None:
     """A caller with a node id but no address is refused, and a client refuses its own messages if they are sent
     back."""
-    refused(client_end(PLAIN, node_id="n"), End(LOW, PLAIN), "address")
+    assert_refused(client_end(PLAIN, node_id="n"), End(LOW, PLAIN), "address")
     client = client_end(PLAIN)
     client.receive(client.take())  # an echo
     assert (client.opened, client.code) == (0, "address")

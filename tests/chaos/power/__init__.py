@@ -28,7 +28,7 @@ from tests.chaos.power.ledger import Acknowledged, Ledger, Phase
 from tests.chaos.power.stories import STORIES
 from tests.chaos.power.story import Story
 from tests.support.processes import own_addresses
-from tests.support.storage import in_memory
+from tests.support.storage import directory_in_memory
 
 LARGE_SYNC = "large sync"
 LARGE_SYNC_BYTES = 100_000
@@ -118,7 +118,7 @@ def run(
         for description, disk, ledger in replay(record, points):
             made[name] += 1
             cut = Cut(rng.choice([0, 0.5, 0.95]), sector_bytes=rng.choice([512, 4096]), seed=rng.randrange(10**6))
-            with in_memory() as place:
+            with directory_in_memory() as place:
                 disk.save(cut, place / name)
                 violation = check_after_reboot(story(place / name, addresses, options), ledger, rng)
             if violation is not None:

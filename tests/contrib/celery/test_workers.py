@@ -15,8 +15,8 @@ from replidict.version import EARLIER_LEVELS
 from tests.compat.old_release import PREVIOUS, sources
 from tests.contrib.celery.shop import TIMEOUT, shop_at
 from tests.support.clusters import wait_until
-from tests.support.serving import curl, ports
-from tests.support.share import is_free
+from tests.support.serving import curl, free_ports
+from tests.support.share import left_nothing_behind
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
 
@@ -89,7 +89,7 @@ def test_one_machine_needs_no_server(tmp_path):
         wait_until(lambda: "Warm shutdown" in (tmp_path / "a.log").read_text(), "the worker stops")
         shop.open("gate")
         assert (result.get(TIMEOUT), worker.wait(TIMEOUT), shop.app.control.purge()) == ("last", 0, 0)
-    wait_until(lambda: is_free(tmp_path / "dict"), "the node has ended")
+    wait_until(lambda: left_nothing_behind(tmp_path / "dict"), "the node has ended")
 
 
 def test_control_and_costs(node, url, tmp_path):
@@ -152,7 +152,7 @@ def test_flower_lists_tasks(node, token_url, tmp_path, monkeypatch):
     """Flower lists a finished task, which it learns of from the worker's events."""
     monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
     with shop_at(tmp_path, token_url) as shop:
-        [port] = ports(1)
+        [port] = free_ports(1)
         shop.start("flower", "flower", "--address=127.0.0.1", f"--port={port}")
         wait_until(lambda: node.scan("celery/routes/listeners/celeryev/"), "Flower listens")
         shop.worker("a", "-E", "--without-mingle")

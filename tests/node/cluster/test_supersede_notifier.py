@@ -25,7 +25,7 @@ from tests.support.clusters import Dict, cluster, free_addresses, leader_of, wai
 from tests.support.command import recover
 from tests.support.concurrency import in_child
 from tests.support.internals import copy_of, runner_of
-from tests.support.wire import Certificates, given
+from tests.support.wire import Certificates, security_arguments
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def logged(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[st
 def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture) -> None:
     """If a majority of the old members is started while the founder runs, it never elects a leader. Its nodes stop with
     an error that says why, and can't be opened again. With empty directories, they can join at the same addresses."""
-    old = OldCluster(tmp_path, stack, **given("secret", Certificates(tmp_path)))
+    old = OldCluster(tmp_path, stack, **security_arguments("secret", Certificates(tmp_path)))
     old.recover()
     founder = old.open(0)
     assert founder.wait_ready(30)
@@ -267,7 +267,7 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
     """However often a client reports another recovery, a running cluster logs only one line, without line breaks.
     Malformed reports are refused."""
     certificates = Certificates(tmp_path)
-    with cluster(tmp_path, **given("secret", certificates)) as nodes:
+    with cluster(tmp_path, **security_arguments("secret", certificates)) as nodes:
         nodes[0]["k"] = 1
         status = nodes[0].status()
         address = str(status.address)

@@ -148,13 +148,13 @@ def test_a_restart_repairs_a_member_under_load(tmp_path, caplog, way, share):
 def test_serve_repairs_a_lost_log(tmp_path):
     """If a killed `replidict serve` node has lost its write-ahead log, the same command repairs it, and its metrics
     show the repair."""
-    with serving.three(tmp_path) as (nodes, urls):
+    with serving.three_served_nodes(tmp_path) as (nodes, urls):
         serving.curl("-X", "PUT", "-d", "42", f"{urls[0]}/kv/key?timeout=60")
         wait_until(lambda: len(list(tmp_path.rglob(MEMBER))) == 3, "the members can repair themselves")
         nodes[2].end(signal.SIGKILL)
         max(tmp_path.rglob(f"{FILE_NAME}-wal")).unlink()
         nodes[2].start()
-        serving.is_ready(urls[2])
+        serving.wait_until_ready(urls[2])
         assert serving.status(urls[2])["keys"] == 1
         wait_until(lambda: all(each["voter"] for each in serving.members(urls[2])), "all members vote")
         assert "\nreplidict_repaired_time_seconds" in serving.curl(f"{urls[2]}/metrics")

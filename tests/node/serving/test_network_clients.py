@@ -12,7 +12,7 @@ from replidict.transport import admission, sockets
 from replidict.transport.admission import CLIENTS_MAX, REQUESTS_MAX, RequestListener
 from replidict.transport.framing import WireError, frame
 from replidict.transport.sockets import SEND_QUEUE_BYTES
-from tests.support.wire_nets import MAX_FRAME, Host, Net, RawPeer, Stranger, serves, warnings
+from tests.support.wire_nets import MAX_FRAME, Host, Net, RawPeer, Stranger, assert_all_exchange_messages, warnings
 
 # -- clients -----------------------------------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
         for place, client in enumerate(clients):
             assert client.heard[::2] == [msg.KeysAnswer(turn, [b"%d" % asked[place][0]]) for turn in (3, 2, 1)]
         assert hosts[0].heard == [] and len(hosts[0].events) == 1
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
     net.run(lambda: len(hosts[0].wire.clients) == 0)
     assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
     assert warnings(caplog) == []
@@ -104,7 +104,7 @@ def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -
         # `net.run` returns the seconds that have passed.
         assert 58 < net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=70) < 62
         net.run(lambda: client.read() and client.gone)
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 def only_client_connection(host: Host) -> sockets.SocketConnection:
@@ -140,7 +140,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         RawClient(net, stranger, hosts[0]).request(1)
         seen = len(asked)
         net.run(lambda: len(asked) > seen)
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixture) -> None:
@@ -157,7 +157,7 @@ def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixtu
             assert len(hosts[0].wire.clients) <= CLIENTS_MAX
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "sent"
         net.run(lambda: msg.DoneAnswer(1) in waiting.read())
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
         assert len(hosts[0].wire._connections) <= CLIENTS_MAX + 1
         assert warnings(caplog) == []
 
@@ -196,7 +196,7 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         net.run(lambda: len(hosts[0].wire.clients) == 0, seconds=11.0)
         assert answer(hosts[0], asked[0][0], msg.DoneAnswer(1)) == "gone"
         assert "does not read its answers" in caplog.text
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 # -- memory -----------------------------------------------------------------------------------------------------------
@@ -260,7 +260,7 @@ def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPa
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
         assert bytes_buffered(hosts[0]) <= len(begun), "nothing is kept of a request that was heard"
         assert len(hosts[0].wire.clients) == 3, "a client that has sent little stays connected"
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 def test_two_large_requests_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -323,7 +323,7 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
         assert bytes_buffered(hosts[0]) <= room
         net.run(lambda: reader.read())
         assert isinstance(reader.heard[0], msg.ValueAnswer)
-        serves(net, hosts)
+        assert_all_exchange_messages(net, hosts)
 
 
 def test_a_request_that_is_over(net: Net) -> None:

@@ -36,7 +36,7 @@ from tests.support.clusters import QUICK, cluster, wait_until, wire_of
 from tests.support.event_source import EventSource
 from tests.support.http import request, serving
 from tests.support.internals import copy_of
-from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, of_others
+from tests.support.two_programs import HIDDEN, READABLE, client_with, node_and_token, protected_state
 from tests.support.wire import SECRET
 
 KEY = encode_key("app/key")
@@ -366,7 +366,7 @@ def test_any_requests(both, caplog, seed):
     """Random requests of all types neither reveal nor change what belongs to others, and cause no error in the node."""
     node, token = both
     chance = random.Random(seed)
-    before = of_others(node)
+    before = protected_state(node)
     served = set()
     client = client_with(node, token)
     for kind in get_args(msg.Request) * 25:
@@ -380,7 +380,7 @@ def test_any_requests(both, caplog, seed):
             shown = str(error).encode(errors="replace")
         assert HIDDEN.encode() not in shown, (kind, fields)
     client.close()
-    assert of_others(node) == before
+    assert protected_state(node) == before
 
     # Many types of request were served, but none that is reserved for operators.
     assert len(served) > 15 and not any(kind.pool == "changes" or "Token" in kind.__name__ for kind in served)
@@ -393,7 +393,7 @@ def test_any_bytes(both, caplog):
     log."""
     node, token = both
     chance = random.Random(0)
-    before = of_others(node)
+    before = protected_state(node)
     request = msgspec.msgpack.encode(msg.SetRequest(1, 60.0, KEY, encode("value")))
     with_extra_field = bytes([request[0] + 1]) + request[1:]
     bodies = [with_extra_field + b"\x91" * 1_000_000 + b"\0", with_extra_field + b"\xdd\xff\xff\xff\xff"]
@@ -403,5 +403,5 @@ def test_any_bytes(both, caplog):
         with client_with(node, token) as client, suppress(ConnectionError, WireError):
             client._socket.sendall(client._session.encrypt(frame(body)))
             client._receive(clock() + 60)
-    assert of_others(node) == before
+    assert protected_state(node) == before
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.support.clusters import wait_until
-from tests.support.share import is_free, opened, running
+from tests.support.share import left_nothing_behind, node_pid, open_shared
 
 pytestmark = pytest.mark.slow
 
@@ -40,25 +40,25 @@ def test_pyinstaller(tmp_path):
     environment = os.environ | {"TMPDIR": str(unpacked)}
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
         assert program.stdout.readline() == b"1\n"
-        node = running(path)
-        with opened(path, timeout=60.0) as d:
+        node = node_pid(path)
+        with open_shared(path, timeout=60.0) as d:
             assert program.communicate() == (b"", None)
             assert program.returncode == 0
             assert d.increment("starts") == 2
-            assert running(path) == node
+            assert node_pid(path) == node
             assert len(list(unpacked.iterdir())) == 1
-    wait_until(lambda: is_free(path) and not list(unpacked.iterdir()), "nothing is left")
+    wait_until(lambda: left_nothing_behind(path) and not list(unpacked.iterdir()), "nothing is left")
 
 
 def test_other_frozen_programs_run_the_node_themselves(tmp_path, monkeypatch):
     """In a frozen program without the PyInstaller hook, the first dict runs the node in its own process. When that dict
     is closed, another one takes over."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
-    with opened(tmp_path / "d", timeout=0.0):
-        assert running(tmp_path / "d") == os.getpid()
-    with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
+    with open_shared(tmp_path / "d", timeout=0.0):
+        assert node_pid(tmp_path / "d") == os.getpid()
+    with open_shared(tmp_path / "d") as first, open_shared(tmp_path / "d") as second:
         assert [first.increment("n"), second.increment("n")] == [1, 2]
         assert first.status().sharing == "host"
         first.close()
         assert second.increment("n") == 3
-    assert is_free(tmp_path / "d")
+    assert left_nothing_behind(tmp_path / "d")

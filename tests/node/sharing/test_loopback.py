@@ -21,7 +21,7 @@ from replidict.transport import loopback
 from replidict.transport.framing import frame
 from replidict.transport.sockets import receive_exactly
 from tests.support.clusters import QUICK, wait_until
-from tests.support.share import WITHIN, count, opened, served
+from tests.support.share import WITHIN, increment_and_check, open_attachable, open_shared
 
 HOST = """
 import sys
@@ -58,7 +58,7 @@ def is_disconnected(sock):
 def test_programs_share_a_dict_and_outlive_the_one_with_the_node(tmp_path):
     """`share=True`, `attach` and a `Client` all reach the same node. When the dict that runs the node closes, another
     takes over, and locks are kept. In the end, the directory is unlocked and the key file is empty."""
-    with opened(tmp_path) as first, opened(tmp_path) as second, ReplicatedDict.attach(tmp_path) as attached:
+    with open_shared(tmp_path) as first, open_shared(tmp_path) as second, ReplicatedDict.attach(tmp_path) as attached:
         assert [each.increment("n") for each in (first, second, attached)] == [1, 2, 3]
         with Client("here", security=Security("plain"), timeout=WITHIN, at=tmp_path) as client:
             assert client.node_id == first.status().node_id
@@ -77,9 +77,9 @@ def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
         command = [sys.executable, "-c", HOST, tmp_path]
         host = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         assert host.stdout.readline()
-        programs = [stack.enter_context(opened(tmp_path, timeout=WITHIN)) for _ in range(2)]
+        programs = [stack.enter_context(open_shared(tmp_path, timeout=WITHIN)) for _ in range(2)]
         threads = stack.enter_context(ThreadPoolExecutor())
-        counting = [threads.submit(count, each, "n", 100) for each in programs]
+        counting = [threads.submit(increment_and_check, each, "n", 100) for each in programs]
         wait_until(lambda: programs[0].get("n", 0) >= 10, "both are writing", WITHIN)
         host.kill()
         assert sorted(number for each in counting for number in each.result()) == list(range(1, 201))
@@ -89,7 +89,7 @@ def test_killing_the_program_with_the_node_loses_nothing(tmp_path):
 def test_a_process_without_the_key_cannot_attach(tmp_path, caplog):
     """The node disconnects a process that skips the proof or has a wrong key, tells it nothing, and logs a warning.
     Only the owner can read the key file."""
-    with served(tmp_path) as d:
+    with open_attachable(tmp_path) as d:
         with connect_without_key(tmp_path) as sock:
             sock.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "0.8.0", 1))) * 10)
             assert is_disconnected(sock)
@@ -127,7 +127,7 @@ def test_silent_callers_are_disconnected(tmp_path, monkeypatch, limit):
     callers wait."""
     monkeypatch.setattr(loopback, "PROVE_WITHIN", 10 * WITHIN)
     monkeypatch.setattr(loopback, limit, 0)
-    with served(tmp_path), connect_without_key(tmp_path) as sock:
+    with open_attachable(tmp_path), connect_without_key(tmp_path) as sock:
         assert is_disconnected(sock)
 
 
@@ -137,7 +137,7 @@ def test_a_node_in_a_program_gives_way(tmp_path):
     with open_provisionally(tmp_path, QUICK, WITHIN) as command:
         command["n"] = 1
         assert is_provisional(tmp_path)
-        with opened(tmp_path, timeout=WITHIN) as program:
+        with open_shared(tmp_path, timeout=WITHIN) as program:
             assert program.increment("n") == 2
             assert not is_provisional(tmp_path)
             assert command.increment("n") == 3

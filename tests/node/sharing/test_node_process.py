@@ -24,7 +24,7 @@ from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityErro
 from replidict.node.sharing import attached_runner, launcher
 from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
 from tests.support.processes import is_idle
-from tests.support.share import is_free, kill_node, node_processes, opened, running, served
+from tests.support.share import kill_node, left_nothing_behind, node_pid, node_processes, open_attachable, open_shared
 
 pytestmark = pytest.mark.slow
 
@@ -63,20 +63,20 @@ def test_many_start_one(tmp_path: Path) -> None:
     """If several programs open a new directory at once, one of them starts the node, and all use it."""
     path = tmp_path / "d"
     with ThreadPoolExecutor(8) as pool:
-        dicts = list(pool.map(lambda _: opened(path, timeout=60.0), range(8)))
-        assert node_processes(path) == [running(path)]
+        dicts = list(pool.map(lambda _: open_shared(path, timeout=60.0), range(8)))
+        assert node_processes(path) == [node_pid(path)]
         assert sorted(pool.map(lambda d: d.increment("n"), dicts)) == list(range(1, 9))
         list(pool.map(lambda d: d.close(), dicts))
-    assert is_free(path)
+    assert left_nothing_behind(path)
 
 
 @pytest.mark.parametrize("used", [False, True])
 def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
     """When the last program has closed its dict, the directory is free at once, even if the dict was never used."""
-    with opened(tmp_path / "d") as d, opened(tmp_path / "d"):
+    with open_shared(tmp_path / "d") as d, open_shared(tmp_path / "d"):
         if used:
             d["a"] = 1
-    assert is_free(tmp_path / "d")
+    assert left_nothing_behind(tmp_path / "d")
 
 
 @pytest.mark.parametrize("use", ["", "d['a'] = 1; "])
@@ -84,7 +84,7 @@ def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
     """When the last program is killed, the node process ends by itself."""
     with start_program(tmp_path / "d", f"{use}print('ready', flush=True); time.sleep(600)") as last:
         last.kill()
-    wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
+    wait_until(lambda: left_nothing_behind(tmp_path / "d"), "nothing is left")
 
 
 def test_an_unused_node_process_gives_up_the_directory(tmp_path: Path) -> None:
@@ -92,9 +92,9 @@ def test_an_unused_node_process_gives_up_the_directory(tmp_path: Path) -> None:
     gives it up."""
     with start_program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
         with pytest.raises(StorageError, match="in use"):
-            opened(tmp_path / "d", share=False)
+            open_shared(tmp_path / "d", share=False)
         last.kill()
-    with opened(tmp_path / "d", share=False) as d:
+    with open_shared(tmp_path / "d", share=False) as d:
         assert d["a"] == 1
 
 
@@ -124,32 +124,32 @@ except KeyboardInterrupt:
     with start_program(tmp_path / "d", text) as interrupted:
         os.killpg(interrupted.pid, signal.SIGINT)
     assert interrupted.returncode == 0
-    assert is_free(tmp_path / "d")
-    with opened(tmp_path / "d") as d:
+    assert left_nothing_behind(tmp_path / "d")
+    with open_shared(tmp_path / "d") as d:
         assert d["last"] == 1
 
 
 def test_sigterm_waits_for_the_programs(tmp_path: Path) -> None:
     """If a service manager sends SIGTERM to all processes at once, the node process ends after the programs that use
     it."""
-    with opened(tmp_path / "d") as d:
+    with open_shared(tmp_path / "d") as d:
         d["a"] = 1
-        node = running(tmp_path / "d")
+        node = node_pid(tmp_path / "d")
         os.kill(node, signal.SIGTERM)
         for number in range(10):
             d["a"] = number
-        assert running(tmp_path / "d") == node
-    wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
+        assert node_pid(tmp_path / "d") == node
+    wait_until(lambda: left_nothing_behind(tmp_path / "d"), "nothing is left")
 
 
 def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
     """The node process inherits no pipe from the program, and has its own working directory and session."""
     read, write = os.pipe()
     os.set_inheritable(write, True)
-    with opened(tmp_path / "d"):
+    with open_shared(tmp_path / "d"):
         os.close(write)
         assert os.read(read, 1) == b""
-        node = running(tmp_path / "d")
+        node = node_pid(tmp_path / "d")
         assert psutil.Process(node).cwd() == "/"
         assert os.getsid(node) != os.getsid(0)
     os.close(read)
@@ -157,8 +157,8 @@ def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
 
 def test_ps_shows_replidict_and_the_directory(tmp_path):
     """The command line of the node process names this package and the directory, and contains no code."""
-    with opened(tmp_path / "d"):
-        words = psutil.Process(running(tmp_path / "d")).cmdline()
+    with open_shared(tmp_path / "d"):
+        words = psutil.Process(node_pid(tmp_path / "d")).cmdline()
     assert words[1] == "-PS" and "-c" not in words
     assert words[-2:] == [str(Path(replidict.__file__).parent / "node" / "sharing"), str(tmp_path / "d")]
 
@@ -190,8 +190,8 @@ def test_a_default_timeout_for_sockets_has_no_effect(tmp_path, monkeypatch, defa
     socket.setdefaulttimeout(default)
     try:
         with (
-            opened(tmp_path / "d", address=first, timeout=60.0) as d,
-            opened(tmp_path / "e", address=second, join=first, share=False, timeout=60.0) as member,
+            open_shared(tmp_path / "d", address=first, timeout=60.0) as d,
+            open_shared(tmp_path / "e", address=second, join=first, share=False, timeout=60.0) as member,
         ):
             member["large"] = bytes(2**20)
             assert d.get("large", linearizable=True) == bytes(2**20)
@@ -210,14 +210,14 @@ def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
 
     def settings_warned_about(**arguments):
         caplog.clear()
-        opened(tmp_path / "d", **arguments).close()
+        open_shared(tmp_path / "d", **arguments).close()
         assert SECRET not in caplog.text
         return "".join(re.findall("this program's (.*) has no effect", caplog.text))
 
     def open_node(**arguments):
         if host == "serve":
-            return served(tmp_path / "d", address=address, options=QUICK, **arguments)
-        return opened(tmp_path / "d", address=address, **arguments)
+            return open_attachable(tmp_path / "d", address=address, options=QUICK, **arguments)
+        return open_shared(tmp_path / "d", address=address, **arguments)
 
     with open_node(secret=SECRET):
         assert settings_warned_about() == settings_warned_about(address=address, secret=SECRET.encode()) == ""
@@ -238,9 +238,9 @@ def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
     """The secret is neither in the node process's command line or environment nor in a file."""
     (address,) = free_addresses(1)
-    with opened(tmp_path / "d", address=address, secret=SECRET) as d:
+    with open_shared(tmp_path / "d", address=address, secret=SECRET) as d:
         d["a"] = 1
-        node = psutil.Process(running(tmp_path / "d"))
+        node = psutil.Process(node_pid(tmp_path / "d"))
         assert not [each for each in (*node.cmdline(), *node.environ().values()) if SECRET in each]
         files = [each for each in (tmp_path / "d").iterdir() if each.is_file()]
         assert not [each for each in files if SECRET.encode() in each.read_bytes()]
@@ -249,21 +249,21 @@ def test_the_secret_is_not_shown(tmp_path: Path) -> None:
 def test_the_program_gets_the_errors_of_opening(tmp_path: Path) -> None:
     """If the node can't be opened, the program gets the same exception as without `share=True`."""
     (address, other) = free_addresses(2)
-    with opened(tmp_path / "d", address=address) as d:
+    with open_shared(tmp_path / "d", address=address) as d:
         d["a"] = 1
         with pytest.raises(ReplidictError, match=f"can't listen on {address}: Address already in use"):
-            opened(tmp_path / "e", address=address)
+            open_shared(tmp_path / "e", address=address)
     with pytest.raises(ValueError, match=rf"replidict recover .* --address {other}"):
-        opened(tmp_path / "d", address=other)
+        open_shared(tmp_path / "d", address=other)
     (tmp_path / "d" / "replidict.db").write_bytes(b"no database")
     with pytest.raises(StorageError) as alone:
-        opened(tmp_path / "d", address=address, share=False)
+        open_shared(tmp_path / "d", address=address, share=False)
     with pytest.raises(StorageError) as shared:
-        opened(tmp_path / "d", address=address)
+        open_shared(tmp_path / "d", address=address)
     assert str(shared.value) == str(alone.value)
     missing = TLS(cert="missing.pem", key="missing.key", ca="missing.ca")
     with pytest.raises(SecurityError, match="can't read it"):
-        opened(tmp_path / "f", address=address, tls=missing)
+        open_shared(tmp_path / "f", address=address, tls=missing)
     assert not (tmp_path / "f").exists()
 
 
@@ -271,21 +271,21 @@ def test_other_settings_than_the_node_has(tmp_path: Path) -> None:
     """If a program opens a shared dict with other settings than those of the running node, the error names the
     setting."""
     (address,) = free_addresses(1)
-    with opened(tmp_path / "d"):
+    with open_shared(tmp_path / "d"):
         with pytest.raises(ValueError, match="durability='process'"):
-            opened(tmp_path / "d", options=Options(), timeout=0.5)
+            open_shared(tmp_path / "d", options=Options(), timeout=0.5)
         with pytest.raises(ValueError, match="lease_reads=False"):
-            opened(tmp_path / "d", options=Options(durability="process", lease_reads=True), timeout=0.5)
+            open_shared(tmp_path / "d", options=Options(durability="process", lease_reads=True), timeout=0.5)
         with pytest.raises(ValueError, match=f"belongs to the node local, not to {address}"):
-            opened(tmp_path / "d", address=address)
+            open_shared(tmp_path / "d", address=address)
 
 
 def test_other_options_that_have_no_effect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If a program gives other options than the running node has, a warning says how to change them."""
-    with opened(tmp_path / "d"):
-        opened(tmp_path / "d", options=replace(QUICK, history_entries=10)).close()  # each program has a history
+    with open_shared(tmp_path / "d"):
+        open_shared(tmp_path / "d", options=replace(QUICK, history_entries=10)).close()  # each program has a history
         assert "Options(" not in caplog.text
-        opened(tmp_path / "d", options=replace(QUICK, log_retain=10)).close()
+        open_shared(tmp_path / "d", options=replace(QUICK, log_retain=10)).close()
         assert re.search(r"runs with Options\(log_retain=20000\), not 10: .*stop them all", caplog.text)
 
 
@@ -302,9 +302,9 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(time, "sleep", look_again)
     with ThreadPoolExecutor(1) as pool:
-        with opened(tmp_path / "d") as old:
+        with open_shared(tmp_path / "d") as old:
             old["a"] = 1
-            reloaded = pool.submit(opened, tmp_path / "d", options=Options(), timeout=60.0)
+            reloaded = pool.submit(open_shared, tmp_path / "d", options=Options(), timeout=60.0)
             assert met.wait(60)
         with reloaded.result() as new:
             assert new["a"] == 1
@@ -314,7 +314,7 @@ def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
     """Log records of the node process are logged in the program, under the same logger's name."""
     begin_with("from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
     addresses = free_addresses(2)
-    with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
+    with open_shared(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
         assert d.status().address == addresses[0]
         wait_until(lambda: f"no connection to {addresses[1]}" in caplog.text, "it is logged here")
     assert {record.name for record in caplog.records} >= {"replidict.transport.dialing"}
@@ -334,10 +334,10 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
         os.close(signal_write)
         os.read(signal_read, 1)  # until the parent has closed the dict
         try:
-            opened(tmp_path / "d", share=False)
+            open_shared(tmp_path / "d", share=False)
         except StorageError as error:
             os.write(report_write, str(error).encode())
-        with opened(tmp_path / "d") as shared:
+        with open_shared(tmp_path / "d") as shared:
             os.write(report_write, f"; {shared['a']}".encode())
         os._exit(0)
     os.close(report_write)
@@ -351,7 +351,7 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
 
 def test_killed_again_and_again(tmp_path: Path) -> None:
     """Every write that has returned is kept, and applied once, however often the node process is killed."""
-    with opened(tmp_path / "d", timeout=60.0) as d, ThreadPoolExecutor(1) as pool:
+    with open_shared(tmp_path / "d", timeout=60.0) as d, ThreadPoolExecutor(1) as pool:
         written = pool.submit(lambda: [d.increment("n") for _ in range(1000)])
         for _ in range(3):
             kill_node(tmp_path / "d")
@@ -398,7 +398,7 @@ Store.commit = commit
 """
     begin_with(fail)
     stopped: list[ReplidictError] = []
-    with opened(tmp_path / "d", timeout=60.0) as d:
+    with open_shared(tmp_path / "d", timeout=60.0) as d:
         d.on_stop(stopped.append)
         d["a"] = 1
         with pytest.raises(StorageError, match=r"may or may not be applied: .*no space left"):
@@ -406,7 +406,7 @@ Store.commit = commit
         with pytest.raises(StorageError, match="no space left"):
             d["b"] = 1
         wait_until(lambda: bool(stopped), "on_stop is called")
-        with opened(tmp_path / "d") as reopened:
+        with open_shared(tmp_path / "d") as reopened:
             assert reopened["a"] == 1
 
 
@@ -414,7 +414,7 @@ def test_a_program_waits_for_the_node_process_that_it_has_started(tmp_path, monk
     """Opening a shared dict waits for the node process that it has started, even if the timeout is too short for any
     interpreter to start."""
     monkeypatch.setattr("replidict.node.sharing.attached_runner.GRACE", 60)
-    with opened(tmp_path / "d", timeout=0.001) as d:
+    with open_shared(tmp_path / "d", timeout=0.001) as d:
         assert d.set("a", 1, timeout=60) == 1
 
 
@@ -422,14 +422,14 @@ def test_a_node_process_that_fails_at_once(tmp_path, begin_with):
     """If the new interpreter fails, the program's exception contains what it printed."""
     begin_with("import nothing_of_that_name")
     with pytest.raises(ReplidictError, match="No module named 'nothing_of_that_name'"):
-        opened(tmp_path / "d")
-    assert is_free(tmp_path / "d")
+        open_shared(tmp_path / "d")
+    assert left_nothing_behind(tmp_path / "d")
 
 
 def test_a_node_process_that_is_killed_at_once(tmp_path, begin_with):
     """If the node process is killed while it starts, the program starts another one."""
     once = str(tmp_path / "once")
     begin_with(f"if not os.path.exists({once!r}): os.mkdir({once!r}); os.kill(os.getpid(), 9)")
-    with opened(tmp_path / "d", timeout=60.0) as d:
+    with open_shared(tmp_path / "d", timeout=60.0) as d:
         assert d.set("a", 1) == 1
     assert Path(once).exists()

@@ -46,10 +46,10 @@ from replidict.storage.backup import Backup
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from tests.support.clusters import Dict, free_addresses, set_timeout, wait_until
-from tests.support.concurrency import in_child, run
+from tests.support.concurrency import in_child, run_script
 from tests.support.internals import copy_of
 from tests.support.processes import stop
-from tests.support.share import count, kept, kill_node, opened, running, served, worker
+from tests.support.share import increment_and_check, kept, kill_node, node_pid, open_attachable, open_shared, worker
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +62,7 @@ def sharing_role(d: Dict) -> str | None:
 def test_what_is_applied_is_committed(tmp_path: Path) -> None:
     """In the status of an attached process, `applied_index` is never above `commit_index`, not even right after a
     write."""
-    with opened(tmp_path / "d"), opened(tmp_path / "d") as other:
+    with open_shared(tmp_path / "d"), open_shared(tmp_path / "d") as other:
         for number in range(20):
             other["k"] = number
             status = other.status()
@@ -73,7 +73,7 @@ def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
     """If a program's options allow larger values than the node's, the error says that the write is too large, and the
     program can go on writing."""
     larger = Options(durability="process", max_value_bytes=64 * 2**20)
-    with opened(tmp_path / "d") as d, opened(tmp_path / "d", options=larger) as other:
+    with open_shared(tmp_path / "d") as d, open_shared(tmp_path / "d", options=larger) as other:
         with pytest.raises(EncodingError, match=r"not applied: .* more than the node accepts"):
             other["k"] = bytes(20 * 2**20)
         other["l"] = 1
@@ -87,17 +87,17 @@ def test_processes_share(tmp_path: Path, method: str) -> None:
     with worker(tmp_path / "d", method) as first, worker(tmp_path / "d", method) as second:
         assert (first.do(sharing_role), second.do(sharing_role)) == ("host", "attached")
         first.do(methodcaller("set", "k", 1))
-        assert second.do(count, "n", 3) == [1, 2, 3]
+        assert second.do(increment_and_check, "n", 3) == [1, 2, 3]
         assert first.do(methodcaller("status")).attached == (second.pid,)
         first.close()
-        assert second.do(count, "n", 2) == [4, 5]
+        assert second.do(increment_and_check, "n", 2) == [4, 5]
         assert (second.do(methodcaller("get", "k")), second.do(sharing_role)) == (1, "host")
 
 
 def test_forked_children_attach(tmp_path: Path) -> None:
     """A forked child can use the dict of its parent as it is: the child attaches on first use, and does not disturb the
     parent."""
-    with opened(tmp_path / "d") as host, opened(tmp_path / "d") as other:
+    with open_shared(tmp_path / "d") as host, open_shared(tmp_path / "d") as other:
         host["a"] = 1
 
         def use() -> object:
@@ -112,7 +112,7 @@ def test_forked_children_attach(tmp_path: Path) -> None:
 def before_attaching(root: Path, begin: Callable[[Dict], Awaitable[list[Any]]]) -> str:
     """In a forked child, begin coroutines while the node can't be reached. Returns the types of their results."""
     attach = root / "d" / unix.NAME
-    with opened(root / "d", timeout=10) as d:
+    with open_shared(root / "d", timeout=10) as d:
         d["k"] = 1
         moved_socket = attach.rename(root / "away")
 
@@ -154,7 +154,7 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
 def test_a_child_inherits_no_lock_lease_or_watch(tmp_path: Path) -> None:
     """A forked child does not inherit locks, leases or watches: there they are lost or closed. It can acquire an unused
     lock object of its parent, under its own name."""
-    with opened(tmp_path / "d") as d, d.lock("x") as held, d.lease() as lease, d.watch() as watch:
+    with open_shared(tmp_path / "d") as d, d.lock("x") as held, d.lease() as lease, d.watch() as watch:
         lock = d.lock("y")
 
         def use() -> object:
@@ -176,7 +176,7 @@ def test_a_child_inherits_no_lock_lease_or_watch(tmp_path: Path) -> None:
 
 def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
     """If a forked child calls `stop` on its parent's candidate, this returns at once, and the parent still leads."""
-    with opened(tmp_path / "d", timeout=100.0) as d:
+    with open_shared(tmp_path / "d", timeout=100.0) as d:
         candidate = d.run_as_leader("x", lambda held: held.lost.wait())
         wait_until(lambda: candidate.is_leader, "it leads")
         assert in_child(candidate.stop) == "None"
@@ -188,7 +188,7 @@ def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
 def test_a_dead_process_holds_no_lease(tmp_path: Path, restarted: bool) -> None:
     """When a process is killed, its lease and its lock end within seconds, although their ttl is a minute. That is also
     true if the node was restarted after it had granted them."""
-    with opened(tmp_path) as d, worker(tmp_path) as holder:
+    with open_shared(tmp_path) as d, worker(tmp_path) as holder:
         holder.do(_hold)
         if restarted:
             kill_node(tmp_path)
@@ -214,9 +214,9 @@ def _hold(d: Dict) -> None:
 def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
     """Locks, leases and watches survive when the process that runs the node is killed, and the watch misses no
     change."""
-    with worker(tmp_path) as other, opened(tmp_path) as d, d.lock("x") as held, d.lease() as lease:
+    with worker(tmp_path) as other, open_shared(tmp_path) as d, d.lock("x") as held, d.lease() as lease:
         watch = d.watch(prefix="n")
-        other.do(count, "n", 3)
+        other.do(increment_and_check, "n", 3)
         kill_node(tmp_path)
         d["n2"] = 1
         held.check()
@@ -230,13 +230,19 @@ def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
 def test_the_copy_is_the_state(tmp_path: Path) -> None:
     """An attached process has the same state as the node, including sessions, leases and locks."""
     path = tmp_path / "d"
-    with served(path) as host, opened(path) as early, host.lease(), early.lock("x"), early.semaphore("y", 2):
+    with (
+        open_attachable(path) as host,
+        open_shared(path) as early,
+        host.lease(),
+        early.lock("x"),
+        early.semaphore("y", 2),
+    ):
         early.update(dict.fromkeys(range(2000), "v" * 1000))
         early.set("t", 1, ttl=1000.0)
         host.clear()
         host.update({("k", key): [key] for key in range(100)})
         del early["k", 7]
-        with opened(path) as late:
+        with open_shared(path) as late:
             late.barrier()  # the copy is loaded on first use
             nodes: list[DictCopy] = [copy_of(d) for d in (host, early, late)]
             wait_until(lambda: len({node.machine.applied_index for node in nodes}) == 1, "all have applied the same")
@@ -267,7 +273,7 @@ def test_a_suspended_process_catches_up(tmp_path: Path, retain: int) -> None:
     """A process that was suspended catches up from the log, and its watch misses nothing. If the log no longer goes
     back that far, the process is sent the state, and its watch raises `HistoryLost`."""
     options = Options(durability="process", log_retain=retain)
-    with opened(tmp_path / "d", options=options) as d, worker(tmp_path / "d", options=options) as late:
+    with open_shared(tmp_path / "d", options=options) as d, worker(tmp_path / "d", options=options) as late:
         late.do(_begin_watch)
         stop(late.pid)
         for n in range(2500):
@@ -283,7 +289,7 @@ def test_a_socket_that_was_left_behind(tmp_path: Path) -> None:
     for name in (unix.NAME, f"{unix.NAME}.new"):
         with socket.socket(socket.AF_UNIX) as stale:
             stale.bind(str(tmp_path / name))
-    with opened(tmp_path) as host, opened(tmp_path) as other:
+    with open_shared(tmp_path) as host, open_shared(tmp_path) as other:
         other["a"] = 1
         assert host.get("a", linearizable=True) == 1
         assert (tmp_path / unix.NAME).stat().st_mode & 0o777 == 0o600
@@ -293,7 +299,7 @@ def test_a_socket_that_was_left_behind(tmp_path: Path) -> None:
 def test_a_long_path(tmp_path: Path) -> None:
     """A directory can be shared even if its path is too long for a Unix socket."""
     path = tmp_path / ("x" * 100) / ("y" * 100)
-    with opened(path) as host, opened(path) as other:
+    with open_shared(path) as host, open_shared(path) as other:
         other["a"] = 1
         assert host.get("a", linearizable=True) == 1
 
@@ -305,7 +311,7 @@ def test_a_long_path_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(os.path, "isdir", lambda path: not str(path).startswith("/proc") and is_folder(path))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / temporary) if temporary else None)
     path = tmp_path / ("x" * 100)
-    with served(path) as host, opened(path) as other:
+    with open_attachable(path) as host, open_shared(path) as other:
         other["a"] = 1
         assert host["a"] == 1
         assert (path / unix.NAME).is_socket()
@@ -315,7 +321,7 @@ def test_a_long_path_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_another_user_is_refused(tmp_path: Path) -> None:
     """A process of another user is refused, even if the file modes would let it connect."""
     path = tmp_path / "d"
-    with opened(path) as d:
+    with open_shared(path) as d:
         d["a"] = 1
         path.chmod(0o777)
         (path / unix.NAME).chmod(0o777)
@@ -335,7 +341,7 @@ def test_another_user_is_refused(tmp_path: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_a_child_that_has_become_another_user(tmp_path: Path) -> None:
     """If a worker gives up root after the dict was opened, the error says that it now runs as another user."""
-    with opened(tmp_path / "d") as d:
+    with open_shared(tmp_path / "d") as d:
 
         def use() -> object:
             os.setuid(12345)
@@ -350,14 +356,14 @@ def test_only_one_program_knows_the_address(tmp_path: Path) -> None:
     restart it."""
     (address,) = free_addresses(1)
     path = tmp_path / "d"
-    with opened(path, address=address, secret="a secret of theirs") as first, opened(path) as other:
+    with open_shared(path, address=address, secret="a secret of theirs") as first, open_shared(path) as other:
         first.close()
         assert other.status().address == address
         kill_node(path)
         other["a"] = 1
         assert other.status().address == address
     with pytest.raises(ReplidictError, match="no process on this machine"):
-        opened(path, timeout=0.3)
+        open_shared(path, timeout=0.3)
 
 
 def test_attach(tmp_path: Path) -> None:
@@ -368,7 +374,7 @@ def test_attach(tmp_path: Path) -> None:
     assert not path.exists()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(ReplicatedDict[Any, Any].attach, path, timeout=60.0)
-        with served(path) as d, waiting.result() as other:
+        with open_attachable(path) as d, waiting.result() as other:
             other["a"] = 1
             assert d["a"] == 1
 
@@ -377,14 +383,14 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
     """If another node has taken the place of the one in the directory, an attached process stops with an error, and
     never mixes the two."""
     path = tmp_path / "d"
-    with opened(path) as other:
+    with open_shared(path) as other:
         other["a"] = 1
         reasons: list[ReplidictError] = []
         other.on_stop(reasons.append)
-        node = running(path)
+        node = node_pid(path)
         stop(node)  # so it notices late
         shutil.rmtree(path)
-        with opened(path) as d:
+        with open_shared(path) as d:
             d["b"] = 2
             os.kill(node, signal.SIGCONT)
             wait_until(lambda: bool(reasons), "it has noticed")
@@ -395,25 +401,25 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
 
 def test_a_directory_that_is_not_shared(tmp_path: Path) -> None:
     """No other process can attach to a node that is not shared, and the error says what to do."""
-    with opened(tmp_path / "d", share=False) as d:
+    with open_shared(tmp_path / "d", share=False) as d:
         with pytest.raises(ReplidictError, match="give share=True there, too"):
-            opened(tmp_path / "d", timeout=0.3)
+            open_shared(tmp_path / "d", timeout=0.3)
         with pytest.raises(StorageError, match="in use"):
-            opened(tmp_path / "d", share=False)
+            open_shared(tmp_path / "d", share=False)
         d["a"] = 1
 
 
 def test_administration_of_an_attached_process(tmp_path: Path) -> None:
     """An attached process can list and change the members and make backups, with the same errors as the host."""
     (address, other_address) = free_addresses(2)
-    with opened(tmp_path / "d", address=address) as host, opened(tmp_path / "d") as other:
+    with open_shared(tmp_path / "d", address=address) as host, open_shared(tmp_path / "d") as other:
         host.wait_ready()
         assert [member.address for member in other.members()] == [address]
         other.add_peer(other_address)
         assert len(other.members()) == 2
         with pytest.raises(ReplidictError, match="removing"):
             other.remove_peer("127.0.0.1:9")
-    with opened(tmp_path / "e") as host, opened(tmp_path / "e") as other:
+    with open_shared(tmp_path / "e") as host, open_shared(tmp_path / "e") as other:
         other["a"] = 1
         backup = other.backup(tmp_path / "backup")
         assert (backup.path, backup.keys) == (tmp_path / "backup", 1)
@@ -424,7 +430,7 @@ def test_administration_of_an_attached_process(tmp_path: Path) -> None:
 def test_the_host_is_a_process_that_uses_the_dict(tmp_path: Path) -> None:
     """A process that has only opened the dict, like the first process of `gunicorn --preload`, does not become the
     host. If it begins to use the dict, the other process remains the host."""
-    with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
+    with open_shared(tmp_path / "d") as first, open_shared(tmp_path / "d") as second:
         assert second.get("a") is None
         assert sharing_role(second) == "host"
         assert first.get("a") is None
@@ -435,24 +441,24 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """If too many processes share the dict, the error of the next one says so, whether it opens the dict or inherits
     it. It can attach when another process leaves."""
     monkeypatch.setattr(attached_processes, "MOST", 2)
-    with served(tmp_path / "d"), opened(tmp_path / "d") as first:
+    with open_attachable(tmp_path / "d"), open_shared(tmp_path / "d") as first:
         first["a"] = 1
         set_timeout(first, 2.5)
-        with opened(tmp_path / "d") as second:
+        with open_shared(tmp_path / "d") as second:
             assert second["a"] == 1
             with pytest.raises(ReplidictError, match="2 processes have this dict open, and no more can share it"):
-                opened(tmp_path / "d", timeout=0.3)
+                open_shared(tmp_path / "d", timeout=0.3)
             assert "2 processes have this dict open" in in_child(lambda: first["a"])
-        with opened(tmp_path / "d") as third:
+        with open_shared(tmp_path / "d") as third:
             assert third["a"] == 1
 
 
 def test_a_busy_node_has_time_to_answer(tmp_path: Path) -> None:
     """A program with `timeout=0` can still attach to a node that is busy for a moment. Otherwise, the error would claim
     that the dict is not shared."""
-    with served(tmp_path / "d") as host:
+    with open_attachable(tmp_path / "d") as host:
         copy_of(host).call(partial(time.sleep, 0.2))
-        with opened(tmp_path / "d", timeout=0) as d:
+        with open_shared(tmp_path / "d", timeout=0) as d:
             assert d.set("a", 1, timeout=60)
 
 
@@ -466,7 +472,11 @@ def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pyt
     make = Backups.make
     monkeypatch.setattr(Backups, "make", make_elsewhere)
     message = r"backup: .* see different file systems"
-    with served(tmp_path / "d"), opened(tmp_path / "d") as d, pytest.raises(ReplidictError, match=message):
+    with (
+        open_attachable(tmp_path / "d"),
+        open_shared(tmp_path / "d") as d,
+        pytest.raises(ReplidictError, match=message),
+    ):
         d.backup(tmp_path / "backup")
 
 
@@ -485,7 +495,7 @@ if not os.fork():
 os.wait()
 assert d.get("b", linearizable=True) == 2
 """
-    ended = run(program)
+    ended = run_script(program)
     assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
     assert not (tmp_path / "d" / unix.NAME).exists()
 
@@ -508,11 +518,11 @@ def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         load(self)
 
     def read() -> tuple[Any, Any]:
-        with opened(tmp_path / "d", options=options) as late:
+        with open_shared(tmp_path / "d", options=options) as late:
             return late["k"], late.get("n", linearizable=True)
 
     options = Options(durability="process", log_retain=10)
-    with served(tmp_path / "d", options=options) as d, ThreadPoolExecutor(1) as pool:
+    with open_attachable(tmp_path / "d", options=options) as d, ThreadPoolExecutor(1) as pool:
         d["k"] = 1
         monkeypatch.setattr(LogFeed, "_begin_state", begin_state)
         monkeypatch.setattr(RemoteCopy, "_load", load_slowly)

@@ -30,7 +30,7 @@ from tests.support.clusters import (
     wait_until,
 )
 from tests.support.internals import copy_of, runner_of
-from tests.support.share import opened, served
+from tests.support.share import open_attachable, open_shared
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,7 @@ MIB = 2**20
 
 
 def attached_to(d: Dict) -> Dict:
-    return opened(runner_of(d).path, timeout=LONG)
+    return open_shared(runner_of(d).path, timeout=LONG)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_sent_again_to_the_next_host(nodes: list[Dict]) -> None:
     node process had said about the leader."""
     host, *others = nodes
     how = {"address": host.status().address, "peers": host.status().peers, **credentials()}
-    with opened(runner_of(host).path, timeout=LONG, **how) as d:
+    with open_shared(runner_of(host).path, timeout=LONG, **how) as d:
         d["a"] = 1
         with standing_still(others[0]), standing_still(others[1]):
             runner_of(host).close(farewell=False)
@@ -148,7 +148,7 @@ def test_bounded_reads_need_no_message(nodes: list[Dict]) -> None:
 def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
     """An attached process knows that its copy is complete up to the time that the node has reported. If the copy has
     not yet applied the entries that this report covers, its freshness is unknown."""
-    with served(tmp_path / "d") as host, attached_to(host) as d:
+    with open_attachable(tmp_path / "d") as host, attached_to(host) as d:
         host["a"] = 1
         assert d["a"] == 1
         link = copy_of(d).link

@@ -45,7 +45,7 @@ from tests.support.clusters import (
 from tests.support.concurrency import raised_by
 from tests.support.internals import copy_of, runner_of
 from tests.support.processes import stop
-from tests.support.share import WITHIN, count, kept, opened, running, served, worker
+from tests.support.share import WITHIN, increment_and_check, kept, node_pid, open_attachable, open_shared, worker
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +68,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
     why. `close` returns, too."""
     with worker(tmp_path / "d", share=False) as host:
         host.do(let_attach)
-        with opened(tmp_path / "d") as d:
+        with open_shared(tmp_path / "d") as d:
             d["a"] = 1
             set_timeout(d, 0.5)
             runner_of(d).cluster._timeout = 0.5
@@ -80,7 +80,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
                 with pytest.raises(ReplidictError, match="does not answer"):
                     d.backup(tmp_path / "backup")
                 with pytest.raises(ReplidictError, match="no program could attach"):
-                    opened(tmp_path / "d", timeout=0.5)
+                    open_shared(tmp_path / "d", timeout=0.5)
                 d.close()
         assert "while this node was releasing" not in caplog.text
         assert host.do(methodcaller("set", "a", 2))
@@ -90,7 +90,7 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
     """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
     monkeypatch.setattr(copy_feed, "STATUS_INTERVAL", 0.0)
-    with served(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
+    with open_attachable(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
         suspended.setblocking(True)
         suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), level=LEVEL))))
         serving = node_of(host).after_step[0].__self__  # type: ignore[attr-defined]
@@ -104,7 +104,7 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.4.1"])
 def test_a_program_of_an_earlier_release(tmp_path: Path, release: str) -> None:
     """Once all members run this release, a program of an earlier one is refused, because it would misread the log."""
-    with served(tmp_path / "d") as host:
+    with open_attachable(tmp_path / "d") as host:
         wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
         with unix.call(tmp_path / "d") as old:
             reply = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, release, os.getpid())), 60)
@@ -123,7 +123,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
 
     least: list[int] = []
     monkeypatch.setattr(disk_space, "reserve_of", small_disk)
-    with served(path) as host:
+    with open_attachable(path) as host:
         yield host
     assert min(least) > 0
 
@@ -132,7 +132,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
 def crowd(nearly_full: Dict) -> Iterator[list[Dict]]:
     """Ten dicts that are attached to that node. Their copies share one GIL, so large values take long to reach them."""
     with ExitStack() as stack:
-        yield [stack.enter_context(opened(runner_of(nearly_full).path, timeout=120)) for _ in range(10)]
+        yield [stack.enter_context(open_shared(runner_of(nearly_full).path, timeout=120)) for _ in range(10)]
 
 
 def fill(d: Dict) -> None:
@@ -144,7 +144,7 @@ def fill(d: Dict) -> None:
 
 def test_a_value_that_does_not_fit_on_the_disk(nearly_full: Dict) -> None:
     """A large value is refused while there is still room for small ones. After deletes, large ones fit again."""
-    with opened(runner_of(nearly_full).path) as d:
+    with open_shared(runner_of(nearly_full).path) as d:
         fill(d)
         d["small"] = 1
         for key in [each for each in d if each != "small"]:
@@ -194,7 +194,7 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with worker(tmp_path / "d", address=address, share=False) as host:
         host.do(let_attach)
-        with opened(tmp_path / "d") as d:
+        with open_shared(tmp_path / "d") as d:
             d["a"] = 1
             set_timeout(d, 0.5)
             host.kill()
@@ -208,10 +208,10 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
 def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that was killed needs a leader to know whether its copy is as recent as what it has shown before. Until
     then, the processes that share it can't read, but they see its status and can make a backup."""
-    with served(tmp_path / "d") as host:
+    with open_attachable(tmp_path / "d") as host:
         host["a"] = 1
     monkeypatch.setattr(RaftNode, "_has_what_readers_saw", lambda self: False)
-    with served(tmp_path / "d"), opened(tmp_path / "d") as d:
+    with open_attachable(tmp_path / "d"), open_shared(tmp_path / "d") as d:
         wait_until(lambda: d.status().keys == 1, "the node has reported its status")
         assert d.status().sharing == "attached"
         assert d.backup(tmp_path / "backup").keys == 1
@@ -226,9 +226,9 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
 
 def test_no_descriptor_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If a process can't open any files when the node's process dies, it continues as soon as it can."""
-    with opened(tmp_path / "d", timeout=30.0) as d:
-        count(d, "n", 3)
-        node = running(tmp_path / "d")
+    with open_shared(tmp_path / "d", timeout=30.0) as d:
+        increment_and_check(d, "n", 3)
+        node = node_pid(tmp_path / "d")
         with no_descriptor_left():
             os.kill(node, signal.SIGKILL)
             waiting = d.submit("a", 1)
@@ -254,7 +254,7 @@ def forget_the_log(d: Dict) -> None:
 def test_a_lock_that_is_granted_while_its_process_lags(tmp_path: Path, taken_away: bool) -> None:
     """A process that lags so much that it is sent the state instead of the log learns from the state whether it has the
     lock that it requested, or whether the lock was granted and then broken."""
-    with served(tmp_path, options=SHORT_LOG) as d, opened(tmp_path) as late, ThreadPoolExecutor() as pool:
+    with open_attachable(tmp_path, options=SHORT_LOG) as d, open_shared(tmp_path) as late, ThreadPoolExecutor() as pool:
         late["a"] = 1
         first = d.lock("x", ttl=WITHIN)
         second = late.lock("x", ttl=WITHIN)
@@ -284,8 +284,8 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
     its lease alive."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
     with (
-        served(tmp_path / "d", options=SHORT_LOG) as d,
-        opened(tmp_path / "d") as late,
+        open_attachable(tmp_path / "d", options=SHORT_LOG) as d,
+        open_shared(tmp_path / "d") as late,
         ThreadPoolExecutor() as pool,
         late.lock("other", ttl=WITHIN),
     ):
@@ -294,7 +294,7 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
         with only_sending(late):
             d["large"] = bytes(2**21)  # more than the connection can queue
             for n in range(2):
-                with opened(tmp_path / "d") as other:
+                with open_shared(tmp_path / "d") as other:
                     other[n] = n
             released = pool.submit(lock.release)
             wait_until(lambda: bool(copy_of(late).proposals._in_flight), "the release is sent")
@@ -317,7 +317,7 @@ def revoke(_: Dict) -> None:
 def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A killed process holds no lease, even if it was just revoking it and the command was lost on the way to the
     leader."""
-    with served(tmp_path / "d") as d, worker(tmp_path / "d") as other:
+    with open_attachable(tmp_path / "d") as d, worker(tmp_path / "d") as other:
         other.do(take_lease, "a")
         lost = threading.Event()
 
@@ -339,7 +339,7 @@ def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
         other.do(take_lease, "a")
         other.kill()
         host.close()
-    with opened(tmp_path / "d") as d:
+    with open_shared(tmp_path / "d") as d:
         assert "a" not in d
 
 

@@ -21,10 +21,10 @@ from replidict import ReplicatedDict, ReplidictError
 from tests.chaos import servers
 from tests.chaos.workers import HostOfWorkers
 from tests.support.clusters import free_addresses, wait_until
-from tests.support.concurrency import run
+from tests.support.concurrency import run_script
 from tests.support.platforms import needs_linux
-from tests.support.serving import COMMAND, Serve, all_closed
-from tests.support.share import running
+from tests.support.serving import COMMAND, Serve, killed_at_exit
+from tests.support.share import node_pid
 
 pytestmark = pytest.mark.slow
 
@@ -162,7 +162,7 @@ with ReplicatedDict("d", share=True) as d:
 
 def test_gevent(tmp_path: Path) -> None:
     """With gevent, both a forked child and its parent can use the dict, although the child inherits the greenlets."""
-    done = run(GEVENT, cwd=tmp_path)
+    done = run_script(GEVENT, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -174,7 +174,7 @@ def test_workers_beside_serve(tmp_path: Path) -> None:
     restarted."""
     node_address, http = free_addresses(2)
     serve = Serve(tmp_path, "n1", "--addr", node_address, "--http", http, "--data", "d", "--bootstrap")
-    with all_closed([serve]):
+    with killed_at_exit([serve]):
         serve.start()
         with ReplicatedDict[Any, Any](tmp_path / "d", share=True, timeout=60.0) as d:
             d["a"] = 1
@@ -195,7 +195,7 @@ def test_serve_takes_the_node_over(tmp_path: Path) -> None:
     node_address, http = free_addresses(2)
     serve = Serve(tmp_path, "n1", "--addr", node_address, "--http", http, "--data", "d", "--bootstrap")
     with (
-        all_closed([serve]),
+        killed_at_exit([serve]),
         ReplicatedDict[Any, Any](tmp_path / "d", share=True, address=node_address, timeout=60.0) as d,
         ThreadPoolExecutor(1) as pool,
     ):
@@ -209,9 +209,9 @@ def test_serve_takes_the_node_over(tmp_path: Path) -> None:
 
         counted = pool.submit(count)
         for _ in range(2):
-            node = running(tmp_path / "d")
+            node = node_pid(tmp_path / "d")
             serve.start()
-            wait_until(lambda: running(tmp_path / "d") not in (0, node), "serve runs the node")  # noqa: B023
+            wait_until(lambda: node_pid(tmp_path / "d") not in (0, node), "serve runs the node")  # noqa: B023
             serve.end(signal.SIGTERM)
             d.increment("n")
         over.set()

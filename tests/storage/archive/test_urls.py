@@ -17,7 +17,7 @@ from replidict.storage.archive.files import listing
 from replidict.storage.archive.urls import place_at, shown, upload_location, without_credentials
 from tests.support.archives import sftp_server
 from tests.support.clusters import wait_until
-from tests.support.concurrency import run
+from tests.support.concurrency import run_script
 
 SEGMENT = "000000000001-000000000002-20260101T000000Z.log"
 
@@ -123,7 +123,7 @@ atexit.register(lambda: print(place.read("a").decode()))
 
 def test_a_driver_can_connect_while_the_program_exits():
     """That is when a dict that was left open makes its last upload."""
-    assert run(AT_EXIT).stdout == "found\n"
+    assert run_script(AT_EXIT).stdout == "found\n"
 
 
 @pytest.mark.parametrize("missing", ["fsspec", "driver"])
@@ -198,7 +198,9 @@ def test_sftp_connects_again_and_leaves_no_connection_open(sftp, tmp_path):
 
 def test_a_program_that_never_closes_its_dict_uploads_by_sftp(sftp, tmp_path):
     """paramiko ends its connections at exit, which is when the last upload is made."""
-    run(f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1")
+    run_script(
+        f"import replidict; d = replidict.ReplicatedDict({str(tmp_path / 'd')!r}, archive={sftp[0]!r}); d['k'] = 1"
+    )
     assert Archive(sftp[0]).at() == {"k": 1}
 
 
