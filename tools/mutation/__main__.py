@@ -194,7 +194,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.mutation", description=__doc__.partition("\n")[0])
     parser.add_argument("files", nargs="*", default=SCOPE, metavar="FILE", help=f"only these of {', '.join(SCOPE)}")
     parser.add_argument("--seconds", type=float, default=4.0, help="CPU time for each mutant (default: 4)")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes (default: one for each core)")
+    # Some tests wait for a minute before they fail, which would leave a core idle.
+    parser.add_argument("--jobs", type=int, default=2 * os.cpu_count(), help="processes (default: two for each core)")
     options = parser.parse_args()
     options.files = [name.removeprefix("replidict/") for name in options.files]
     if unknown := set(options.files) - set(SCOPE):
